@@ -144,7 +144,7 @@ needs() {
 }
 
 needs_small_programs() {
-    needs curl iproute2 make netcat-openbsd nodejs openssl python3 python3-venv
+    needs acl curl iproute2 make netcat-openbsd nodejs openssl python3 python3-venv
 }
 
 # Skips the step unless network namespaces can be made, which containers often forbid.

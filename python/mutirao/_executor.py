@@ -507,6 +507,7 @@ class Executor(concurrent.futures.Executor):
                     "has_inputs": bool(files),
                     **self._lifetime,
                 },
+                "terminal": {"umask": self._calls.bridge.umask},
                 **self._more_params,
             }
             if self._environment:

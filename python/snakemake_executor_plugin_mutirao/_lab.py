@@ -92,7 +92,7 @@ class Lab:
                 "MUTIRAO_VIEW": "",
             },
             "outputs": ["."],
-            "terminal": {"required_programs": sorted(step.programs)},
+            "terminal": {"required_programs": sorted(step.programs), "umask": self.bridge.umask},
             "may_exceed_memory": True,
             "wants_origin": True,
         }

@@ -130,10 +130,6 @@ class Returned:
             for path in reversed(everything):
                 if path not in wanted:
                     (os.rmdir if (self._directory / path).is_dir() else os.unlink)(self._directory / path)
-            for path in filter(os.path.isfile, files & wanted):
-                # A job's files return with default permissions, which must not open up a private file.
-                mode = (self._directory / path).stat().st_mode
-                (self._directory / path).chmod(mode & (os.stat(path).st_mode | 0o700))
             for path, target in links.items():
                 (self._directory / path).parent.mkdir(parents=True, exist_ok=True)
                 (self._directory / path).symlink_to(target)

@@ -212,3 +212,20 @@ def test_a_kept_result_brings_its_files_until_an_input_changes(cluster):
     assert run() == first
     Path("genomes/b").write_text("other")
     assert run() != first
+
+
+@pytest.mark.skipif(os.name == "nt", reason="Windows has no umask")
+def test_a_call_has_the_umask_of_its_program_and_its_private_files_stay_private(cluster):
+    def work():
+        Path("text").touch()
+        Path("key").touch(0o600)
+        Path("keys").mkdir(0o700)
+        return os.umask(0o027)
+
+    before = os.umask(0o027)
+    try:
+        with mutirao.Executor(output_dir="out") as pool:
+            assert pool.submit(work).result() == 0o027
+    finally:
+        os.umask(before)
+    assert [Path("out", name).stat().st_mode & 0o777 for name in ("text", "key", "keys")] == [0o640, 0o600, 0o700]

@@ -234,14 +234,7 @@ impl MakeTarget {
         }
         // A command from `$(shell ...)` outside a recipe has no target.
         match env::var_os(TARGET_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from) {
-            Some(path) if !is_local => {
-                // After `;`, an older bash would no longer replace itself with a single command.
-                line.insert_str(
-                    0,
-                    &format!("umask {:03o}{}", mutirao_os::umask(), if is_direct { "; " } else { "\n" }),
-                );
-                Ok(MakeTarget { before: FileStamp::current(&path).ok(), path })
-            }
+            Some(path) if !is_local => Ok(MakeTarget { before: FileStamp::current(&path).ok(), path }),
             _ => Err(exec_command(Command::new(program).args(flags).arg(line).env_remove(TARGET_VARIABLE))),
         }
     }

@@ -255,7 +255,7 @@ impl DependencyLayout {
             let is_reserved = top
                 .top_level_name()
                 .is_some_and(|top| top == DIRECTORY || (take.is_empty() && RESERVED.contains(&top)));
-            let mut files = writers.iter().filter(|it| it.node != TreeNode::Directory && !it.is_internal);
+            let mut files = writers.iter().filter(|it| !it.node.is_directory() && !it.is_internal);
             let (Some(first), false) = (files.next(), is_reserved) else { continue };
             // It is not a clash if the same job wrote every copy. A job appears twice if `AFTER` names it both by its
             // id and by its batch.
@@ -302,7 +302,7 @@ fn mark_clashes(tree: &mut Tree, clashes: &[TreePath]) {
         let extension = kind(name).1.unwrap_or_default();
         let mark = format!("{}.several-writers{extension}", name.to_string().trim_end_matches(&extension));
         if let Some(mark) = TreePath::parse(mark).filter(|mark| mark.last().len() <= 255) {
-            let _: io::Result<()> = tree.insert(mark, TreeNode::Directory);
+            let _: io::Result<()> = tree.insert(mark, TreeNode::DIRECTORY);
         }
     }
 }

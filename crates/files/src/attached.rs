@@ -82,7 +82,10 @@ pub struct OutputsSummary {
     /// Whether read-only inputs were read-only for the command too. Workers up to 0.5.0 make them writable.
     #[serde(default, skip_serializing)]
     pub modes_kept: bool,
-    /// A directory whose permissions the command has set, escaped as in a listing.
+    /// See [`OutputsSummary::has_new_mode`]. The paths are escaped as in a listing.
+    #[serde(default, skip_serializing)]
+    with_new_mode: HashSet<String>,
+    /// A directory that the command has opened to others or closed to its owner, escaped as in a listing.
     #[serde(default, skip_serializing)]
     pub directory_with_mode: Option<String>,
     /// Whether the command has written to `..`. Those files are among the outputs, in [`PARENT`].
@@ -176,6 +179,18 @@ impl OutputsSummary {
             (Some(written_into), TreeNode::File(_)) => !written_into.contains(&listing::escape(name)),
             _ => replaced.contains(&listing::escape(name)),
         })
+    }
+
+    /// Adds to a result's outputs summary the input files whose permissions the command has changed, if they fit.
+    pub fn record_new_modes(result: &mut Json, names: &[TreePath]) {
+        if !names.is_empty() {
+            OutputsSummary::extend(result, "WITH_NEW_MODE", names.iter().map(listing::escape).collect());
+        }
+    }
+
+    /// Whether the command is known to have got this output as an input, and to have changed its permissions.
+    pub fn has_new_mode(&self, name: &TreePath) -> bool {
+        self.with_new_mode.contains(&listing::escape(name))
     }
 
     /// Adds a member to a result's outputs summary. Returns whether it fits.
@@ -312,7 +327,7 @@ mod tests {
             };
             OutputsSummary::record_replacements(&mut result, &replacements);
             let summary = OutputsSummary::from_result(&result).unwrap();
-            let asked = [("r0", &file), ("w0", &file), ("d0", &TreeNode::Directory), ("e", &TreeNode::Directory)];
+            let asked = [("r0", &file), ("w0", &file), ("d0", &TreeNode::DIRECTORY), ("e", &TreeNode::DIRECTORY)];
             let answers = asked.map(|(path, node)| summary.is_replaced(&name(path), node));
             assert_eq!(answers, [true, false, true, false].map(|answer| is_known.then_some(answer)));
         }

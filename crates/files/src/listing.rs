@@ -5,6 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::io::{self, Write};
+use std::sync::LazyLock;
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 
@@ -17,6 +18,8 @@ const OWN_LISTING_THRESHOLD: usize = 32;
 /// The maximum size of a listing, which is read into memory.
 pub const MAX_LISTING_BYTES: u64 = 256 << 20;
 
+static EMPTY_LISTING: LazyLock<Object> = LazyLock::new(|| Object::of(b""));
+
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
 /// The bytes of listings, by content hash.
@@ -25,8 +28,8 @@ pub type ListingMap = HashMap<Object, Vec<u8>>;
 /// The entry that one line of a listing describes.
 pub enum ListingEntry {
     Node(TreeNode),
-    /// A directory whose entries are stored in the referenced listing.
-    Nested(Object),
+    /// A directory with its permissions, and the listing that stores further entries of it.
+    Nested(u32, Object),
 }
 
 /// Percent-encodes a path as ASCII without spaces.
@@ -57,12 +60,13 @@ fn write_directory(mut entries: &[(&TreePath, &TreeNode)], dir: &TreePath, listi
                 writeln!(text, "f {path} {content} {mode:o}")
             }
             TreeNode::Link(target) => writeln!(text, "l {path} {}", percent_encode(target, ESCAPED)),
-            TreeNode::Directory => match rest.split_at(rest.partition_point(|(other, _)| other.is_below(name))) {
+            TreeNode::Directory(mode) => match rest.split_at(rest.partition_point(|(other, _)| other.is_below(name))) {
                 (below, after) if below.len() >= OWN_LISTING_THRESHOLD => {
                     entries = after;
-                    writeln!(text, "d {path} {}", write_directory(below, name, listings))
+                    writeln!(text, "d {path} {} {mode:o}", write_directory(below, name, listings))
                 }
-                _ => writeln!(text, "d {path}"),
+                _ if **node == TreeNode::DIRECTORY => writeln!(text, "d {path}"),
+                _ => writeln!(text, "d {path} {} {mode:o}", *EMPTY_LISTING),
             },
         };
         written.expect("writing to memory does not fail");
@@ -84,18 +88,24 @@ fn parse_line(line: &str) -> Option<(TreePath, ListingEntry)> {
     let kind = words.next()?;
     let name = unescape(words.next()?)?;
     let line = match (kind, words.next()) {
-        ("d", None) => ListingEntry::Node(TreeNode::Directory),
-        ("d", Some(listing)) => ListingEntry::Nested(Object::parse(listing)?),
+        ("d", None) => ListingEntry::Node(TreeNode::DIRECTORY),
+        ("d", Some(listing)) => {
+            ListingEntry::Nested(parse_mode(words.next().unwrap_or("777"))?, Object::parse(listing)?)
+        }
         ("l", Some(target)) => ListingEntry::Node(TreeNode::Link(percent_decode_str(target).collect())),
         ("f", Some(content)) => {
             let content = Object::parse(content)?;
-            let mode = u32::from_str_radix(words.next()?, 8).ok()? & 0o777;
+            let mode = parse_mode(words.next()?)?;
             let modified = words.next().map(str::parse).transpose().ok()?;
             ListingEntry::Node(TreeNode::File(FileEntry { content, mode, modified }))
         }
         _ => return None,
     };
     Some((name, line))
+}
+
+fn parse_mode(octal: &str) -> Option<u32> {
+    Some(u32::from_str_radix(octal, 8).ok()? & 0o777)
 }
 
 /// Fails if a listing is too large to be read.
@@ -142,8 +152,8 @@ pub fn read(
                 }
                 match line {
                     ListingEntry::Node(node) => tree.insert(name, node)?,
-                    ListingEntry::Nested(listing) => {
-                        tree.insert(name.clone(), TreeNode::Directory)?;
+                    ListingEntry::Nested(mode, listing) => {
+                        tree.insert(name.clone(), TreeNode::Directory(mode))?;
                         level.push((name, listing));
                     }
                 }
@@ -212,7 +222,7 @@ impl ReachableObjects {
         let mut count = lines.len();
         for (name, line) in lines {
             match line {
-                ListingEntry::Nested(nested) => count = count.saturating_add(self.visit(nested, depth + 1, load)?),
+                ListingEntry::Nested(_, nested) => count = count.saturating_add(self.visit(nested, depth + 1, load)?),
                 ListingEntry::Node(TreeNode::File(file)) => {
                     self.insert(file.content);
                     if file.content.size > self.largest.0 {

@@ -75,11 +75,15 @@ fn list(dir: &Path) -> io::Result<LinkAnswer> {
             answer.files.push((escape(&parent), None));
             continue;
         };
-        for (name, is_dir, size) in children {
+        for ChildEntry { name, is_dir, size, mode } in children {
             count += 1;
             bytes += name.len();
             if count > MAX_ENTRIES || bytes > MAX_LISTED_BYTES {
                 return Err(io::Error::other("the job has too many files to list"));
+            }
+            let for_everybody = if is_dir { 0o055 } else { 0o044 };
+            if mode & for_everybody != for_everybody {
+                answer.modes.push((escape(&name), mode));
             }
             if is_dir && name.depth() < MAX_DEPTH {
                 pending.push(name);
@@ -91,8 +95,14 @@ fn list(dir: &Path) -> io::Result<LinkAnswer> {
     Ok(answer)
 }
 
-/// A directory entry: its path, whether it is a directory, and its size if it is a regular file.
-type ChildEntry = (TreePath, bool, Option<u64>);
+/// An entry of a directory.
+struct ChildEntry {
+    name: TreePath,
+    is_dir: bool,
+    /// `None` unless it is a regular file.
+    size: Option<u64>,
+    mode: u32,
+}
 
 #[cfg(unix)]
 fn open(dir: &Path, name: &TreePath) -> io::Result<File> {
@@ -114,7 +124,8 @@ fn children(dir: &Path, parent: &TreePath) -> io::Result<impl Iterator<Item = Ch
         let name = parent.join(&TreePath::parse(entry.file_name().to_bytes())?);
         let found = statat(&opened, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW).ok()?;
         let kind = FileType::from_raw_mode(found.st_mode);
-        Some((name, kind == FileType::Directory, (kind == FileType::RegularFile).then_some(found.st_size as u64)))
+        let size = (kind == FileType::RegularFile).then_some(found.st_size as u64);
+        Some(ChildEntry { name, is_dir: kind == FileType::Directory, size, mode: (found.st_mode & 0o777) as _ })
     }))
 }
 
@@ -127,6 +138,7 @@ fn open(dir: &Path, name: &TreePath) -> io::Result<File> {
 fn children(dir: &Path, parent: &TreePath) -> io::Result<impl Iterator<Item = ChildEntry>> {
     Ok(dir.join(parent.to_path()?).read_dir()?.map_while(Result::ok).filter_map(move |entry| {
         let found = entry.path().symlink_metadata().ok()?;
-        Some((parent.child(&entry.file_name()), found.is_dir(), found.is_file().then_some(found.len())))
+        let size = found.is_file().then_some(found.len());
+        Some(ChildEntry { name: parent.child(&entry.file_name()), is_dir: found.is_dir(), size, mode: 0o777 })
     }))
 }

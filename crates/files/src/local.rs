@@ -145,6 +145,12 @@ pub fn supports_symlinks(dir: &Path) -> bool {
     create_symlink(b"probe", &probe).and_then(|()| fs::remove_file(probe)).is_ok()
 }
 
+/// Sets the permissions of a directory, ignoring a system that has none.
+pub(crate) fn set_directory_mode(_dir: &Path, _mode: u32) {
+    #[cfg(unix)]
+    let _: io::Result<()> = fs::set_permissions(_dir, std::os::unix::fs::PermissionsExt::from_mode(_mode));
+}
+
 /// Sets the permissions of an open file, ignoring a file system that has none.
 #[cfg(unix)]
 pub fn set_mode(file: &File, mode: u32) {

@@ -99,7 +99,9 @@ impl InputScan {
             return Err(too_many_entries(MAX_ENTRIES));
         }
         match self.tree.get(&name) {
-            Some(other) if *other != node => Err(refused(format!("two inputs are named {name:?}; rename one of them"))),
+            Some(other) if *other != node && !(other.is_directory() && node.is_directory()) => {
+                Err(refused(format!("two inputs are named {name:?}; rename one of them")))
+            }
             _ => self.tree.insert(name, node),
         }
     }
@@ -132,7 +134,9 @@ impl InputWalker<'_> {
             return Err(with_path(path)(refused(detail)));
         }
         if !name.is_empty() {
-            self.scan.insert(name.clone(), TreeNode::Directory).map_err(with_path(path))?;
+            self.scan
+                .insert(name.clone(), TreeNode::Directory(FileStamp::of(metadata).directory_mode()))
+                .map_err(with_path(path))?;
         }
         let level = self.ignore_rules.enter(path, within)?;
         for entry in fs::read_dir(path).map_err(with_path(path))? {

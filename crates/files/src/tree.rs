@@ -4,6 +4,7 @@
 //! no symlink points outside it.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::ffi::OsStr;
 use std::ops::Bound;
 use std::path::{Component, Path, PathBuf};
@@ -166,18 +167,26 @@ impl FileEntry {
 /// An entry of a tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TreeNode {
-    Directory,
+    /// A directory and its nine permission bits.
+    Directory(u32),
     File(FileEntry),
     /// A symlink and its target.
     Link(Vec<u8>),
 }
 
 impl TreeNode {
+    /// A directory whose permissions are unknown, such as the implicit parent of an entry. It restricts nothing.
+    pub const DIRECTORY: TreeNode = TreeNode::Directory(0o777);
+
+    pub fn is_directory(&self) -> bool {
+        matches!(self, TreeNode::Directory(_))
+    }
+
     /// The bytes that [`Tree::digest`] hashes: `d` for a directory, `f` with a file's content and executable bit,
     /// or `l` with a link's target.
     pub fn summary(&self) -> Vec<u8> {
         match self {
-            TreeNode::Directory => b"d".to_vec(),
+            TreeNode::Directory(_) => b"d".to_vec(),
             TreeNode::File(file) => format!("f{} {}", file.content, file.is_executable()).into_bytes(),
             TreeNode::Link(target) => [b"l", &target[..]].concat(),
         }
@@ -207,7 +216,8 @@ impl TreeNode {
 pub struct Tree(BTreeMap<TreePath, TreeNode>);
 
 impl Tree {
-    /// Inserts an entry and its parent directories. Inserting an identical entry again is allowed.
+    /// Inserts an entry and its parent directories. Inserting an identical entry again is allowed. A
+    /// directory that is inserted twice has the permissions that both give.
     ///
     /// Fails without inserting the entry if another entry conflicts with it, the path is too long, or it is a symlink
     /// that escapes the tree.
@@ -223,13 +233,16 @@ impl Tree {
             )));
         }
         let parent = name.parent();
-        if !parent.is_empty() && self.get(&parent) != Some(&TreeNode::Directory) {
-            self.insert(parent, TreeNode::Directory)?;
+        if !parent.is_empty() && !self.get(&parent).is_some_and(TreeNode::is_directory) {
+            self.insert(parent, TreeNode::DIRECTORY)?;
         }
         match self.0.entry(name) {
-            std::collections::btree_map::Entry::Vacant(place) => _ = place.insert(node),
-            std::collections::btree_map::Entry::Occupied(other) if *other.get() == node => {}
-            other => return Err(refused(format!("two different files have the name {:?}", other.key()))),
+            Entry::Vacant(place) => _ = place.insert(node),
+            Entry::Occupied(mut other) => match (other.get_mut(), node) {
+                (TreeNode::Directory(mode), TreeNode::Directory(limit)) => *mode &= limit,
+                (known, node) if *known == node => {}
+                _ => return Err(refused(format!("two different files have the name {:?}", other.key()))),
+            },
         }
         Ok(())
     }
@@ -373,7 +386,7 @@ pub(crate) mod tests {
             let (path, node) = match (word.split_once('='), word.split_once('>')) {
                 (Some((path, content)), _) => (path, TreeNode::File(FileEntry::plain(Object::of(content.as_bytes())))),
                 (_, Some((path, target))) => (path, TreeNode::Link(target.into())),
-                _ => (word.trim_end_matches('/'), TreeNode::Directory),
+                _ => (word.trim_end_matches('/'), TreeNode::DIRECTORY),
             };
             tree.insert(name(path), node).unwrap();
         }
@@ -395,7 +408,7 @@ pub(crate) mod tests {
         for (path, text) in [("a", ".."), ("a", "/etc"), ("sub/a", "../.."), ("a", "here/.."), ("a", "")] {
             assert!(links.insert(name(path), TreeNode::Link(text.into())).is_err(), "{path} -> {text}");
         }
-        assert!(links.insert(name("here/file"), TreeNode::Directory).is_err());
+        assert!(links.insert(name("here/file"), TreeNode::DIRECTORY).is_err());
         assert!(links.insert(name("sub/up/out"), TreeNode::Link("../..".into())).is_err());
     }
 

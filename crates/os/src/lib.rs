@@ -28,7 +28,7 @@ pub use directories::{
     sync_file_data,
 };
 pub use network_disks::{MAX_REFRESHED, current_entry, current_metadata, disk_time, refresh_tree};
-pub use permissions::{copy_extended_attributes, is_write_protected, user_id};
+pub use permissions::{copy_extended_attributes, has_own_acl, is_write_protected, user_id};
 pub use program::{InvokedName, PROGRAM};
 pub use removal::remove_all;
 pub use replacement::{CommitMode, replace, replace_private};
@@ -45,16 +45,26 @@ pub fn detach_from_terminal() {
     let _ = rustix::process::setsid();
 }
 
+/// The process's umask, once it is known. It can be read only by setting it, which other threads would notice.
+static UMASK: Mutex<Option<u16>> = Mutex::new(None);
+
 /// The process's umask. 0 on Windows.
 pub fn umask() -> u16 {
-    // The umask can be read only by setting it.
-    let mask = set_umask(0o077);
-    set_umask(mask);
-    mask
+    *locked(&UMASK).get_or_insert_with(|| {
+        let mask = replace_umask(0o077);
+        replace_umask(mask);
+        mask
+    })
 }
 
 /// Sets the umask, which later children inherit, and returns the previous one. Does nothing on Windows.
-pub fn set_umask(_mask: u16) -> u16 {
+pub fn set_umask(mask: u16) -> u16 {
+    let mut known = locked(&UMASK);
+    *known = cfg!(unix).then_some(mask);
+    replace_umask(mask)
+}
+
+fn replace_umask(_mask: u16) -> u16 {
     #[cfg(unix)]
     return rustix::process::umask(rustix::fs::Mode::from_raw_mode(_mask as _)).as_raw_mode() as _;
     #[cfg(not(unix))]

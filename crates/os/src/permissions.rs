@@ -25,6 +25,17 @@ pub fn is_write_protected(path: &Path) -> bool {
     path.metadata().is_ok_and(|found| found.is_file() && found.permissions().readonly())
 }
 
+/// Whether a file has a POSIX access control list that its directory does not hand down to all new files.
+pub fn has_own_acl(_path: &Path) -> bool {
+    #[cfg(target_os = "linux")]
+    {
+        let has = |path: &Path, name: &str| rustix::fs::lgetxattr(path, name, &mut [0u8; 0]).is_ok();
+        has(_path, "system.posix_acl_access") && !_path.parent().is_some_and(|dir| has(dir, "system.posix_acl_default"))
+    }
+    #[cfg(not(target_os = "linux"))]
+    false
+}
+
 /// Copies the extended attributes of `from` to `to`. Only failing to copy an ACL is an error. On a file with an ACL,
 /// the mode's group bits hold the ACL's mask, so without the ACL they could give the group access that it did not have.
 #[cfg(any(target_os = "linux", target_os = "macos"))]

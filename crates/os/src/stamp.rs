@@ -64,6 +64,11 @@ impl FileStamp {
         stamp
     }
 
+    /// The permissions of a directory. On Windows, they restrict nothing.
+    pub fn directory_mode(&self) -> u32 {
+        if cfg!(unix) { self.mode } else { 0o777 }
+    }
+
     /// The stamp of the file at `path`, following symbolic links. Fails if it is missing or inaccessible. On a
     /// network disk it may be a minute old, so use [`FileStamp::current`] to detect changes to a user's file.
     pub fn at(path: impl AsRef<Path>) -> io::Result<FileStamp> {

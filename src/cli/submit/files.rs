@@ -364,7 +364,8 @@ impl<'a> OutputSaver<'a> {
             let name = requested_output(tree, &outputs.result, &name_in_job(path), self.files.len() == 1);
             match name.as_ref().and_then(|name| Some((name, tree.get(name)?))) {
                 Some((name, _)) if outputs.save_over_link(name, path, self.saved)? => {}
-                Some((_, TreeNode::File(file))) => {
+                Some((name, TreeNode::File(file))) => {
+                    outputs.prepare_parents(name, path, self.saved)?;
                     self.saved.clear_path(path, fs::Metadata::is_file)?;
                     found.push((path.clone(), *file));
                 }

@@ -2,6 +2,7 @@
 
 mod guests;
 mod links;
+mod permissions;
 mod random;
 mod trashes;
 

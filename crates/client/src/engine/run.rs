@@ -406,7 +406,11 @@ impl BatchRun {
         for line in survey.sbatch_warning(spec, self.plan.total == Some(1)).iter().flat_map(|text| text.lines()) {
             (self.plan.show)(EngineEvent::Explanation(&printable(&line.replace(char::is_control, " "))));
         }
-        let essential = TerminalSnapshot { required: terminal.required.clone(), ..TerminalSnapshot::default() };
+        let essential = TerminalSnapshot {
+            required: terminal.required.clone(),
+            umask: terminal.umask,
+            ..TerminalSnapshot::default()
+        };
         let add = |it: TerminalSnapshot| {
             if it == TerminalSnapshot::default() { None } else { with_terminal(&submit.params, &it) }
         };

@@ -77,8 +77,8 @@ pub fn save_named(outputs: &JobOutputs, paths: &[PathBuf], saved: &SavedOutputs)
         let name = requested_output(tree, &outputs.result, &name_in_job(path), paths.len() == 1);
         match name.as_ref().and_then(|name| Some((name, tree.get(name)?))) {
             Some((name, _)) if outputs.save_over_link(name, path, saved)? => Ok(()),
-            Some((_, TreeNode::File(file))) => {
-                path.parent().map_or(Ok(()), |dir| saved.make_dir(dir)).map_err(with_path(path))?;
+            Some((name, TreeNode::File(file))) => {
+                outputs.prepare_parents(name, path, saved)?;
                 saved.clear_path(path, fs::Metadata::is_file)?;
                 outputs.save(vec![(path.clone(), *file)], saved)
             }
@@ -178,6 +178,7 @@ fn save_job_files(outputs: &JobOutputs, dir: &Path, within: &TreePath, saved: &S
 
 /// Saves one of a job's output directories. Fails afterwards if part of it may have been left on the worker.
 pub fn save_directory(outputs: &JobOutputs, name: &TreePath, path: &Path, saved: &SavedOutputs) -> io::Result<()> {
+    outputs.prepare_parents(name, path, saved)?;
     outputs.save_below(name, path, saved)?;
     match left_behind_names(outputs) {
         Some(names) if may_list_below(&names, name) => Err(io::Error::other(describe_left_behind(&names))),

@@ -73,7 +73,7 @@ impl InputFiles {
                 None => canonical(input),
             };
             let content = match node {
-                TreeNode::Directory => None,
+                TreeNode::Directory(_) => None,
                 TreeNode::File(file) => Some(file.content),
                 TreeNode::Link(text) => Some(Object::of(text)),
             };
@@ -102,7 +102,7 @@ impl InputFiles {
         for name in directories {
             if self.scan.tree.resolve(&name).is_none() {
                 self.root = None;
-                self.scan.tree.insert(name, TreeNode::Directory)?;
+                self.scan.tree.insert(name, TreeNode::DIRECTORY)?;
             }
         }
         Ok(())

@@ -133,7 +133,7 @@ impl InputFiles {
     pub(crate) fn moved_into(mut self, dir: &TreePath) -> io::Result<InputFiles> {
         self.warn_about_unexpected_files();
         let former = std::mem::take(&mut self.scan.tree);
-        self.scan.tree.insert(dir.clone(), TreeNode::Directory)?;
+        self.scan.tree.insert(dir.clone(), TreeNode::DIRECTORY)?;
         for (name, node) in former.iter() {
             let is_bundle = name.first().top_level_name() == Some(mutirao_wire::conda::BUNDLE);
             self.scan.tree.insert(if is_bundle { name.clone() } else { dir.join(name) }, node.clone())?;
@@ -238,8 +238,7 @@ impl InputFiles {
             let entries = || tree.get(top).map(|node| (top, node)).into_iter().chain(tree.descendants(top));
             let size = |(_, node): (_, &TreeNode)| if let TreeNode::File(file) = node { file.content.size } else { 0 };
             let bytes: u64 = entries().map(size).sum();
-            if bytes >= LARGE_IGNORED_BYTES
-                || entries().any(|(name, node)| *node != TreeNode::Directory && looks_secret(name))
+            if bytes >= LARGE_IGNORED_BYTES || entries().any(|(name, node)| !node.is_directory() && looks_secret(name))
             {
                 surprises.push((top, bytes));
             }
@@ -275,7 +274,7 @@ impl InputFiles {
         let tree = &self.scan.tree;
         let last = TreePath::default().child(path.file_name().unwrap_or_default());
         TreePath::from_path(path).is_some_and(|name| tree.resolve(&name).is_some())
-            || tree.get(&last) == Some(&TreeNode::Directory)
+            || tree.get(&last).is_some_and(TreeNode::is_directory)
             || self.has(path)
     }
 

@@ -1,7 +1,9 @@
 //! Lists, reads and follows the files of a job: those in its directory while it runs, and its stored outputs afterwards.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
+use std::iter;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::sleep;
@@ -43,6 +45,8 @@ pub struct JobDirectory {
     pool: Arc<LinkPool>,
     /// The stored outputs, which are read only after the job has finished.
     outputs: JobOutputs,
+    /// The permissions of the entries in the latest listing, as far as they restrict readers.
+    modes: BTreeMap<TreePath, u32>,
 }
 
 /// How far a file has been read.
@@ -71,7 +75,7 @@ impl JobDirectory {
         })?;
         let pool = Arc::default();
         let outputs = JobOutputs::new(&master, &job.job_id, job.result.as_ref(), Arc::clone(&pool));
-        Ok(JobDirectory { master, job, pool, outputs })
+        Ok(JobDirectory { master, job, pool, outputs, modes: BTreeMap::new() })
     }
 
     /// Sends a request about the job's directory to its worker. Returns `None` if the job has finished.
@@ -116,9 +120,16 @@ impl JobDirectory {
     pub fn list(&mut self) -> io::Result<Vec<(TreePath, Option<u64>)>> {
         let Some(answer) = self.peek(PeekQuery::default())? else {
             let size = |node: &TreeNode| if let TreeNode::File(file) = node { Some(file.content.size) } else { None };
-            let entries = self.outputs.tree()?.iter().filter(|(_, node)| **node != TreeNode::Directory);
+            let mode = |(name, node): (&TreePath, &TreeNode)| match node {
+                TreeNode::File(FileEntry { mode, .. }) | TreeNode::Directory(mode) => Some((name.clone(), *mode)),
+                TreeNode::Link(_) => None,
+            };
+            self.modes = self.outputs.tree()?.iter().filter_map(mode).collect();
+            let entries = self.outputs.tree()?.iter().filter(|(_, node)| !node.is_directory());
             return Ok(entries.map(|(name, node)| (name.clone(), size(node))).collect());
         };
+        self.modes =
+            answer.modes.iter().filter_map(|(path, mode)| Some((listing::unescape(path)?, mode & 0o777))).collect();
         let mut files =
             Vec::from_iter(answer.files.iter().filter_map(|(path, size)| Some((listing::unescape(path)?, *size))));
         files.sort();
@@ -197,11 +208,18 @@ impl JobDirectory {
                 continue;
             }
             let any_file = TreeNode::File(FileEntry::plain(Object::of(&[])));
+            let mode = self.modes.get(&name).copied().unwrap_or(0o666);
+            let parents = iter::successors(Some(name.parent()), |it| (!it.is_empty()).then(|| it.parent()));
+            let prepared = parents
+                .filter_map(|parent| self.modes.get_key_value(&parent))
+                .try_for_each(|(parent, mode)| prepare_path(dir, parent, &TreeNode::Directory(*mode), &saved).map(drop))
+                .and_then(|()| prepare_path(dir, &name, &any_file, &saved));
             // The file's modification time on the worker is unknown, so treat any unknown local file as newer.
             let save = |path: PathBuf| {
-                replace_as_of(Some(i64::MIN), Destination::at(path, "live"), &saved, |out| self.copy(&name, out))
+                let destination = Destination::at(path, "live").with_mode(mode);
+                replace_as_of(Some(i64::MIN), destination, &saved, |out| self.copy(&name, out))
             };
-            match prepare_path(dir, &name, &any_file, &saved).and_then(save) {
+            match prepared.and_then(save) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
                     note(&format!("{name:?} is skipped, because it no longer exists"))
                 }

@@ -29,6 +29,7 @@ pub mod inputs;
 pub(crate) mod journal;
 pub mod live;
 pub mod merge;
+mod modes;
 pub mod outputs;
 pub mod pending;
 pub mod provenance;

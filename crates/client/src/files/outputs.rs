@@ -23,8 +23,9 @@ use mutirao_wire::setup::is_from_neighbour;
 use mutirao_wire::{Address, JobId, JobRef, Json};
 
 use super::incidental::is_cache;
+use super::modes::{ModePolicy, directory_limit};
 use super::saved::{FileSource, SavedOutputs};
-use super::sinks::{FileSink, OnFileComplete, StreamSink, executable};
+use super::sinks::{FileSink, OnFileComplete, StreamSink};
 use super::{TransferMeter, open_link, remote, transfer_error, with_progress};
 use crate::connection::Connection;
 use crate::engine::saving::save_directory;
@@ -252,6 +253,23 @@ impl JobOutputs {
         outcome.and(self.save_at(destinations, saved))
     }
 
+    /// Creates the directories above `path`, where the output `name` is to be saved, and restricts them as the job has.
+    pub fn prepare_parents(&self, name: &TreePath, path: &Path, saved: &SavedOutputs) -> io::Result<()> {
+        let Some(dir) = path.parent() else { return Ok(()) };
+        saved.make_dir(dir).map_err(with_path(path))?;
+        if TreePath::from_path(path).as_ref() != Some(name) {
+            return Ok(());
+        }
+        for dir in dir.ancestors() {
+            if let Some(TreeNode::Directory(mode)) = TreePath::from_path(dir).and_then(|it| self.tree().ok()?.get(&it))
+                && *mode != 0o777
+            {
+                saved.files.restrict_dir(&links::follow(dir)?, directory_limit(*mode)).map_err(with_path(dir))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Saves the output `name` in place of the user's symlink `path`, if the job got that link's target as an input and
     /// has replaced it. Returns whether it did. Fails if the link leaves the current directory, and the worker has not
     /// reported what the job did.
@@ -286,12 +304,21 @@ impl JobOutputs {
 
     fn save_at(&self, files: Vec<(Destination, FileEntry)>, saved: &SavedOutputs) -> io::Result<()> {
         let has_hashes = self.has_hashes()?;
-        let files = files.into_iter();
-        let missing = files.filter(|(destination, file)| !has_hashes || !saved.is_up_to_date(destination, file));
+        let modes = ModePolicy { keeps_read_only: false, is_guest: is_from_neighbour(&self.result) != Some(false) };
+        let summary = OutputsSummary::from_result(&self.result).unwrap_or_default();
+        let here = OnceCell::new();
+        let mode = |path: &Path, file: &FileEntry, old: Option<u32>, present| {
+            // Only the input's own path is the file whose permissions the job has changed.
+            let name = || TreePath::from_path(path.strip_prefix(here.get_or_init(|| canonical(Path::new(".")))).ok()?);
+            let has_new_mode = old.is_some() && name().is_some_and(|name| summary.has_new_mode(&name));
+            modes.saved(file, has_new_mode, old, present)
+        };
+        let missing = files.into_iter().filter(|(destination, file)| {
+            !has_hashes || !saved.is_up_to_date(destination, file, |old| mode(&destination.path, file, Some(old), old))
+        });
         self.download(missing.collect(), &saved.files, &mut |mut partial, file| {
-            let new_file_mode = |present| if file.is_executable() { executable(present) } else { present };
-            partial
-                .complete(file.modified, |inherited, present| inherited.unwrap_or_else(|| new_file_mode(present)))?;
+            let path = partial.destination().path.clone();
+            partial.complete(file.modified, |old, present| mode(&path, file, old, present))?;
             saved.install(partial, file.modified)
         })
     }
@@ -329,7 +356,7 @@ impl JobOutputs {
             tree = tree.without_links()?;
         }
         if !tree.is_empty() && !within.is_empty() {
-            prepare_path(dir, within, &TreeNode::Directory, saved)?;
+            prepare_path(dir, within, &TreeNode::DIRECTORY, saved)?;
         }
         let entries = || tree.iter().map(|(name, node)| (within.join(name), node));
         self.record_if_guest(dir, saved, entries());
@@ -357,6 +384,9 @@ impl JobOutputs {
         saved.clear_path(dir, fs::Metadata::is_dir)?;
         saved.make_dir(dir).map_err(with_path(dir))?;
         let dir = &links::follow(dir)?;
+        if let Some(TreeNode::Directory(mode)) = tree.get(name) {
+            saved.files.restrict_dir(dir, directory_limit(*mode))?;
+        }
         let entries = || tree.descendants(name).map(|(below, node)| (below.relative_to(name), node));
         self.record_if_guest(dir, saved, entries());
         self.save_entries(dir, saved, entries())
@@ -409,7 +439,7 @@ impl JobOutputs {
             for (name, node) in round {
                 let placed = match node {
                     _ if is_in_users_repository(dir, &name, saved) => match name.to_path() {
-                        Ok(path) if *node == TreeNode::Directory || is_cache(&path) => Ok(()),
+                        Ok(path) if node.is_directory() || is_cache(&path) => Ok(()),
                         _ => Err(io::Error::other(format!(
                             "{name:?} would change your Git repository, because it is inside .git"
                         ))),
@@ -477,9 +507,9 @@ pub(super) fn prepare_path(dir: &Path, name: &TreePath, node: &TreeNode, saved: 
     let mut parts = relative.iter().peekable();
     while let Some(part) = parts.next() {
         path.push(part);
-        let node = if parts.peek().is_some() { &TreeNode::Directory } else { node };
+        let node = if parts.peek().is_some() { &TreeNode::DIRECTORY } else { node };
         let (is_right_kind, expected): (fn(&fs::Metadata) -> bool, _) = match node {
-            TreeNode::Directory => (fs::Metadata::is_dir, "a directory"),
+            TreeNode::Directory(_) => (fs::Metadata::is_dir, "a directory"),
             TreeNode::File(_) => (fs::Metadata::is_file, "a file"),
             TreeNode::Link(_) => (fs::Metadata::is_symlink, "a link"),
         };
@@ -493,8 +523,8 @@ pub(super) fn prepare_path(dir: &Path, name: &TreePath, node: &TreeNode, saved: 
                     "{path:?} is {what}; expected {expected}, or nothing at that path; move it away"
                 )));
             }
-            (Ok(_), TreeNode::Directory) if parts.peek().is_some() => {}
-            (_, TreeNode::Directory) => saved.save_dir(&path).map_err(with_path(&path))?,
+            (Ok(_), TreeNode::Directory(_)) if parts.peek().is_some() => {}
+            (_, TreeNode::Directory(mode)) => saved.save_dir(&path, *mode).map_err(with_path(&path))?,
             (_, TreeNode::Link(text)) => {
                 saved.save_link(&path, text, &LinkBounds::within(dir)).map_err(with_path(&path))?
             }

@@ -81,7 +81,7 @@ impl Reproduction<'_> {
         let checkpoints = self.record.options.checkpoint.iter().chain(&spec.checkpoints).filter_map(TreePath::parse);
         for output in outputs.filter_map(|path| listing::unescape(path)).chain(checkpoints) {
             // This fails harmlessly for a top-level output, or if an input is in the way.
-            let _: io::Result<()> = tree.insert(output.parent(), TreeNode::Directory);
+            let _: io::Result<()> = tree.insert(output.parent(), TreeNode::DIRECTORY);
         }
         let inputs = JobOutputs::for_inputs(master, &self.record.view.job_id, tree);
         let bundle = spec.conda.as_ref().map(|_| name(BUNDLE));

@@ -26,6 +26,7 @@ use super::guests::GuestChanges;
 pub(super) use super::journal::FileSource;
 pub use super::journal::OutputKind;
 use super::journal::{JournalChange, JournalEntry, OutputStage, PostponedOutput, SaveJournal, digest_of};
+use super::modes::directory_limit;
 use super::{format_paths, is_dash, note, warn};
 use crate::user_files::links::LinkBounds;
 use crate::user_files::undo::UndoReport;
@@ -268,14 +269,17 @@ impl SavedOutputs {
         Ok(())
     }
 
-    /// Creates the directory at this canonical path, unless it exists.
-    pub(super) fn save_dir(&self, path: &Path) -> io::Result<()> {
+    /// Creates the directory at this canonical path, or else restricts it as the job's `mode` asks.
+    pub(super) fn save_dir(&self, path: &Path, mode: u32) -> io::Result<()> {
         let exists = || path.symlink_metadata().is_ok_and(|found| found.is_dir());
-        match (!exists()).then(|| self.files.create_dir(path)) {
+        match (!exists()).then(|| self.files.create_dir_with_mode(path, mode)) {
             Some(Ok(())) => self.record(path, None, FileSource::Written, Vec::new()),
             // Another command may have created the directory first.
             Some(Err(error)) if !exists() => return Err(error),
-            _ => self.mark_current(path),
+            _ => {
+                self.mark_current(path);
+                self.files.restrict_dir(path, directory_limit(mode))?;
+            }
         }
         Ok(())
     }
@@ -305,15 +309,20 @@ impl SavedOutputs {
     }
 
     /// Whether this output already exists at its destination. If so, its modification time is set as if it had been
-    /// written.
-    pub(super) fn is_up_to_date(&self, destination: &Destination, file: &FileEntry) -> bool {
+    /// written, and `mode` computes its permissions from the current ones.
+    pub(super) fn is_up_to_date(
+        &self,
+        destination: &Destination,
+        file: &FileEntry,
+        mode: impl FnOnce(u32) -> u32,
+    ) -> bool {
         let path = &destination.path;
         let has_size = !destination.is_stream() && path.metadata().is_ok_and(|found| found.len() == file.content.size);
         let Some(found @ FileVersion::File(content, _)) = has_size.then(|| FileVersion::at(path)) else { return false };
         if content != file.content {
             return false;
         }
-        let _: io::Result<()> = self.files.set_attributes(path, found, None, file.modified);
+        let _: io::Result<()> = self.files.set_attributes(path, found, found.mode().map(mode), file.modified);
         self.record_unchanged(path, content);
         true
     }

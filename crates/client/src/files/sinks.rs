@@ -35,13 +35,8 @@ pub(super) fn replace_as_of(
     let path = &destination.path.clone();
     let mut partial = saved.files.begin(destination, 0).map_err(with_path(path))?;
     write(&mut partial)?;
-    let completed = partial.complete(None, |inherited, present| inherited.unwrap_or(present));
+    let completed = partial.complete(None, |inherited, present| inherited.map_or(present, |old| old & present));
     completed.and_then(|()| saved.install(partial, written)).map_err(with_path(path))
-}
-
-/// Adds execute permission wherever the mode has read permission.
-pub(super) fn executable(mode: u32) -> u32 {
-    mode | ((mode & 0o444) >> 2)
 }
 
 /// A callback that receives each completely downloaded file.
@@ -77,7 +72,7 @@ impl<'a> FileSink<'a> {
     /// Writes the first queued file. The outer error is a transfer error, and the inner one a disk error.
     fn write(&mut self, (object, from): ObjectPart, bytes: &mut dyn Read) -> io::Result<io::Result<()>> {
         let (destination, entry) = &self.files[0];
-        let begin = || self.user_files.begin(destination.clone(), from);
+        let begin = || self.user_files.begin(destination.clone().with_mode(entry.mode), from);
         let mut partial = match self.interrupted.take().map_or_else(begin, Ok) {
             Ok(begun) => begun,
             Err(error) => return Ok(Err(error)),

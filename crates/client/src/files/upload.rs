@@ -161,7 +161,7 @@ impl SharedInputs {
     pub(crate) fn add_paths(&mut self, mut paths: Vec<TreePath>, options: &mut JobOptions) -> io::Result<()> {
         let shared = &self.shared.scan.tree;
         paths.retain(|path| {
-            matches!(shared.get(&path.first()), None | Some(TreeNode::Directory)) && shared.get(path).is_none()
+            matches!(shared.get(&path.first()), None | Some(TreeNode::Directory(_))) && shared.get(path).is_none()
         });
         if paths.is_empty() || self.uploader.format == UploadFormat::FlatFiles {
             return Ok(());

@@ -293,13 +293,14 @@ impl UserFiles {
         }
     }
 
-    /// Moves a file created by this program into the user's directory. If it replaces a file, it loses the read and
-    /// write permissions that this file did not give.
+    /// Moves a file created by this program into the user's directory. If it replaces a file, it gets that file's group
+    /// and ACL, and loses the read and write permissions that this file did not give.
     pub fn rename(&self, from: &Path, path: &Path, retention: OldVersionPolicy) -> io::Result<()> {
         let source = DirEntry::at(from)?;
         let old = FileVersion::at(path);
-        if let (Some(limit), Ok(file)) = (old.mode(), source.read()) {
-            set_mode(&file, narrowed(FileStamp::of(&file.metadata()?).mode, limit));
+        if let (FileVersion::File(..), Ok(file)) = (old, source.read()) {
+            let mode = FileStamp::of(&file.metadata()?).mode;
+            set_mode(&file, narrowed(mode, partial::inherit_access(path, FileStamp::at(path)?, &file)?));
         }
         let new = FileVersion::at(from);
         match old {
@@ -351,9 +352,27 @@ impl UserFiles {
         self.create_dir_with_mode(path, 0o777)
     }
 
-    /// Like [`UserFiles::create_dir`], for a directory that gets no permissions beyond `mode`.
+    /// Like [`UserFiles::create_dir`], for a directory that gives its group and others no permissions beyond `mode`.
     pub(crate) fn create_dir_with_mode(&self, path: &Path, mode: u32) -> io::Result<()> {
-        self.apply(FileChange::new(path, FileVersion::Absent, FileVersion::Directory), |entry| entry.create_dir(mode))
+        self.apply(FileChange::new(path, FileVersion::Absent, FileVersion::Directory), |entry| {
+            entry.create_dir(mode | 0o700)
+        })
+    }
+
+    /// Takes from a directory the permissions of its group and of others that `limit` lacks. An undo does not give them
+    /// back, because the directory may have private files by then.
+    pub(crate) fn restrict_dir(&self, _path: &Path, _limit: u32) -> io::Result<()> {
+        #[cfg(unix)]
+        if _limit & 0o077 != 0o077 {
+            use std::os::unix::fs::PermissionsExt;
+            let dir = open_for_change(_path)?.read()?;
+            // This mode has the setgid and sticky bits too.
+            let mode = dir.metadata()?.permissions().mode();
+            if mode & !_limit & 0o077 != 0 {
+                set_mode(&dir, mode & (_limit | !0o077));
+            }
+        }
+        Ok(())
     }
 
     /// Creates a directory and its parents, and returns the new ones. The path need not be canonical, but its links

@@ -12,7 +12,7 @@ use mutirao_files::{Object, ObjectHasher, for_each_chunk};
 use mutirao_os::{FileStamp, copy_extended_attributes};
 
 use super::directory::{DirEntry, OpenDir, OpenOptions};
-use super::{FileVersion, links};
+use super::{FileVersion, links, narrowed};
 
 /// Where a file is to be saved.
 #[derive(Clone)]
@@ -21,6 +21,8 @@ pub struct Destination {
     pub path: PathBuf,
     /// The hidden temporary file. `None` for standard output, a device or a pipe, which are written directly.
     hidden: Option<PathBuf>,
+    /// The permissions of the content, which also limit the hidden file.
+    mode: u32,
 }
 
 impl Destination {
@@ -28,7 +30,7 @@ impl Destination {
     /// keeps the name of the hidden temporary file distinct from those of other commands. Fails if a link on the way
     /// [must not be followed](links::follow).
     pub fn of(path: &Path, source: &str) -> io::Result<Destination> {
-        let stream = Destination { path: path.to_owned(), hidden: None };
+        let stream = Destination { path: path.to_owned(), hidden: None, mode: 0o666 };
         // Links in `/dev` or `/proc`, such as `/dev/stdout`, refer to an open file.
         let is_descriptor = || (path.starts_with("/dev") || path.starts_with("/proc")) && path.is_symlink();
         if crate::files::is_dash(path) {
@@ -53,7 +55,12 @@ impl Destination {
     pub fn staged_in(path: PathBuf, dir: &Path, source: &str) -> Destination {
         let below = path.strip_prefix(dir).unwrap_or(&path).as_os_str();
         let identity = Object::of(&[source.as_bytes(), below.as_encoded_bytes()].concat());
-        Destination { hidden: Some(dir.join(format!(".{}.part", &identity.to_string()[..32]))), path }
+        Destination { hidden: Some(dir.join(format!(".{}.part", &identity.to_string()[..32]))), path, mode: 0o666 }
+    }
+
+    /// This destination for content that has these permissions. A new file is created with them, less the umask.
+    pub fn with_mode(self, mode: u32) -> Destination {
+        Destination { mode, ..self }
     }
 
     pub fn is_stream(&self) -> bool {
@@ -93,7 +100,7 @@ impl PartialFile {
             None if crate::files::is_dash(&destination.path) => None,
             None => Some(File::create(&destination.path)?),
             Some(hidden) => {
-                let file = open_hidden(&DirEntry::at(hidden)?)?;
+                let file = open_hidden(&DirEntry::at(hidden)?, destination.mode | 0o600)?;
                 if let Err(fs::TryLockError::WouldBlock) = file.try_lock() {
                     return Err(io::Error::other(
                         "another command is saving the same output in this directory; try again when it has \
@@ -114,16 +121,11 @@ impl PartialFile {
         let own = FileStamp::of(&file.metadata()?);
         let before = partial.destination.path.symlink_metadata().map(|found| FileStamp::of(&found));
         if let Some(before) = before.ok().filter(|before| before.kind.is_file()) {
-            if own.owner != before.owner {
-                super::directory::set_owner(file, before.owner);
-            }
+            let mode = inherit_access(&partial.destination.path, before, file)?;
             // Keep the file readable and writable by its owner until the end, so that a later command can resume the
             // download.
-            if own.mode != before.mode | 0o600 {
-                set_mode(file, before.mode | 0o600);
-            }
-            copy_extended_attributes(&partial.destination.path, file)?;
-            partial.inherited_mode = Some(before.mode);
+            set_mode(file, narrowed(mode, partial.destination.mode) | 0o600);
+            partial.inherited_mode = Some(mode);
         }
         // Truncate only if necessary, because ext4 flushes a truncated file to disk immediately, even if it was empty.
         if own.size != from {
@@ -203,9 +205,30 @@ impl Drop for PartialFile {
     }
 }
 
-/// Opens or creates a hidden file. Its name is predictable, so a link that has this name is discarded.
-fn open_hidden(hidden: &DirEntry) -> io::Result<File> {
-    let open = |is_new| hidden.open(OpenOptions::new().read(true).write(true).create(true).create_new(is_new));
+/// Gives `file` the owner, group and extended attributes of the file at `path`, whose stamp is `old`. Returns the
+/// permissions that give nobody more access to `file` than to the old one.
+pub(super) fn inherit_access(path: &Path, old: FileStamp, file: &File) -> io::Result<u32> {
+    let owner = || file.metadata().map(|found| FileStamp::of(&found).owner);
+    let mut mode = old.mode;
+    if owner()? != old.owner {
+        super::directory::set_owner(file, old.owner);
+        if owner()?.1 != old.owner.1 {
+            // The members of the new group were among the others for the old file.
+            mode &= 0o707 | (mode & 0o007) << 3;
+        }
+    }
+    copy_extended_attributes(path, file).map(|()| mode)
+}
+
+/// Opens a hidden file, or creates it with these permissions, less the umask. Its name is predictable, so a link that
+/// has this name is discarded.
+fn open_hidden(hidden: &DirEntry, _mode: u32) -> io::Result<File> {
+    let open = |is_new| {
+        let options = &mut OpenOptions::new();
+        #[cfg(unix)]
+        cap_std::fs::OpenOptionsExt::mode(options, _mode);
+        hidden.open(options.read(true).write(true).create(true).create_new(is_new))
+    };
     match open(true) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         created => return created,

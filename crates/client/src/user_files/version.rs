@@ -27,7 +27,7 @@ pub enum FileVersion {
 impl FileVersion {
     pub fn of(node: &TreeNode) -> FileVersion {
         match node {
-            TreeNode::Directory => FileVersion::Directory,
+            TreeNode::Directory(_) => FileVersion::Directory,
             TreeNode::File(file) => FileVersion::File(file.content, file.mode),
             TreeNode::Link(text) => FileVersion::Link(Object::of(text)),
         }

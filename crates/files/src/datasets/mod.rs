@@ -77,7 +77,7 @@ impl DatasetSpec {
         if !cfg!(unix) {
             tree = tree.without_links()?;
         }
-        let own = tree.iter().filter(|(path, node)| **node == TreeNode::Directory && !name.is_below(path));
+        let own = tree.iter().filter(|(path, node)| node.is_directory() && !name.is_below(path));
         let directories = own.map(|(path, _)| path.clone()).collect();
         let root = listing::write(&tree, &mut Default::default());
         Ok(DatasetSpec { name: name.clone(), digest: tree.digest(), tree, root, directories })

@@ -242,6 +242,9 @@ pub struct LinkAnswer {
     /// After `LOOK`: the escaped paths, each with its size in bytes if it is a regular file.
     #[serde(skip_serializing_if = "is_default")]
     pub files: Vec<(String, Option<u64>)>,
+    /// After `LOOK`: the permissions of the files and directories that not everybody may read, by escaped path.
+    #[serde(skip_serializing_if = "is_default")]
+    pub modes: Vec<(String, u32)>,
     /// After `LOOK` with a path: a range of the file. It is sent as an object after the header line.
     #[serde(skip)]
     pub data: Vec<u8>,

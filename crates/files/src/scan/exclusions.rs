@@ -14,7 +14,7 @@ use mutirao_wire::text::to_utf8;
 
 use crate::local::with_path;
 use crate::project::is_bookkeeping;
-use crate::{Tree, TreeNode, TreePath, refused, too_large};
+use crate::{Tree, TreePath, refused, too_large};
 
 /// The file whose patterns apply to its directory and everything below it.
 pub const IGNORE_FILE: &str = ".mutiraoignore";
@@ -50,7 +50,7 @@ impl PathPatterns {
     /// Removes the matching entries from a tree.
     pub fn remove_from(&self, tree: &mut Tree) {
         if !self.is_empty() {
-            let matching = tree.iter().filter(|(name, node)| self.matches(name, **node == TreeNode::Directory));
+            let matching = tree.iter().filter(|(name, node)| self.matches(name, node.is_directory()));
             Vec::from_iter(matching.map(|(name, _)| name.clone())).iter().for_each(|name| _ = tree.remove(name));
         }
     }

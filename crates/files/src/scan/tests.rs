@@ -22,7 +22,7 @@ fn scanned_paths(base: &Path, typed: &str, exclusions: &Exclusions) -> io::Resul
     let mut scan = InputScan::default();
     scan.add(TreePath::from_path(Path::new(typed)).unwrap(), base, Path::new(typed), exclusions)?;
     let word = |(name, node): (&TreePath, &TreeNode)| match node {
-        TreeNode::Directory => None,
+        TreeNode::Directory(_) => None,
         TreeNode::File(_) => Some(name.to_string()),
         TreeNode::Link(text) => Some(format!("{name}>{}", String::from_utf8_lossy(text))),
     };

@@ -94,7 +94,7 @@ impl Unpacker {
             match (TreePath::from_path(&path), header.entry_type()) {
                 (_, EntryType::XGlobalHeader) => {}
                 (Some(name), EntryType::Directory) if name.is_empty() => {}
-                (Some(name), EntryType::Directory) => self.tree.insert(name, TreeNode::Directory)?,
+                (Some(name), EntryType::Directory) => self.tree.insert(name, TreeNode::DIRECTORY)?,
                 (Some(name), EntryType::Regular) if !name.is_empty() => {
                     self.add_file(name, FileEntry { content: store_file(entry.size(), &mut entry)?, mode, modified })?;
                 }

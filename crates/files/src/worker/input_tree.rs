@@ -51,7 +51,7 @@ impl InputTree {
         let mut own = self.own.tree.clone();
         for (name, node) in more.iter().filter(|(name, _)| self.shared.tree.get(name).is_none()) {
             let mut above = iter::successors(Some(name.parent()), |dir| (!dir.is_empty()).then(|| dir.parent()));
-            if above.all(|dir| self.shared.tree.get(&dir).is_none_or(|it| *it == TreeNode::Directory)) {
+            if above.all(|dir| self.shared.tree.get(&dir).is_none_or(|it| it.is_directory())) {
                 let _: std::io::Result<()> = own.insert(name.clone(), node.clone());
             }
         }

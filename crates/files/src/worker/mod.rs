@@ -46,6 +46,9 @@ const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 const MAX_SPARES: usize = 256;
 
+/// The permissions of a directory whose own are unknown. The worker's umask must not show in what a job copies.
+const DEFAULT_DIRECTORY_MODE: u32 = 0o755;
+
 /// Scanning an entry takes about as long as copying this many bytes.
 const SCAN_COST: u64 = 4096;
 
@@ -76,7 +79,7 @@ impl PlacedInput {
     fn is_unchanged(&self, found: &Metadata) -> bool {
         let now = FileStamp::of(found);
         match self.node {
-            TreeNode::Directory => found.is_dir() && (now.mode, now.owner) == (self.stamp.mode, self.stamp.owner),
+            TreeNode::Directory(_) => found.is_dir() && (now.mode, now.owner) == (self.stamp.mode, self.stamp.owner),
             TreeNode::File(_) => found.is_file() && now == self.stamp,
             TreeNode::Link(_) => found.is_symlink() && now == self.stamp,
         }
@@ -174,7 +177,7 @@ impl SpareCheckouts {
             drop(checkout);
             checkout = Checkout::create(root)?;
             checkout.watch = watch;
-            checkout.record_input(TreePath::default(), TreeNode::Directory, &checkout.dir())?;
+            checkout.record_input(TreePath::default(), TreeNode::DIRECTORY, &checkout.dir())?;
             suspects = full_scan();
         }
         let missing = checkout.missing(tree, &suspects);
@@ -292,7 +295,7 @@ impl Checkout {
         let dir = checkout.dir();
         create_scratch_dir(&dir).map_err(with_path(&dir))?;
         checkout.has_reliable_stamps = shows_changes(&dir);
-        checkout.record_input(TreePath::default(), TreeNode::Directory, &dir)?;
+        checkout.record_input(TreePath::default(), TreeNode::DIRECTORY, &dir)?;
         Ok(checkout)
     }
 
@@ -340,7 +343,7 @@ impl Checkout {
     /// Records an input that was just created at `path`.
     fn record_input(&mut self, name: TreePath, node: TreeNode, path: &Path) -> io::Result<()> {
         if let Some(watch) = &mut self.watch {
-            watch.add(&name, path, node == TreeNode::Directory);
+            watch.add(&name, path, node.is_directory());
         }
         let found = path.symlink_metadata()?;
         let stamp = FileStamp::of(&found);
@@ -387,7 +390,7 @@ impl Checkout {
         let mut tops: Vec<&TreePath> = Vec::new();
         for name in suspects.keys() {
             // The worker's own removals leave suspects in directories that no longer exist.
-            let has_parent = self.placed.get(&name.parent()).is_some_and(|it| it.node == TreeNode::Directory);
+            let has_parent = self.placed.get(&name.parent()).is_some_and(|it| it.node.is_directory());
             if (has_parent || name.is_empty()) && tops.last().is_none_or(|above| !name.is_below(above)) {
                 tops.push(name);
             }
@@ -400,7 +403,8 @@ impl Checkout {
     fn missing<'t>(&self, tree: &'t InputTree, suspects: &Suspects) -> Vec<(&'t TreePath, &'t TreeNode)> {
         let everything = full_scan();
         let tops = self.topmost(if tree.shares_tree_with(&self.inputs) { suspects } else { &everything });
-        let wanted = tops.into_iter().flat_map(|top| tree.shared_from(top)).chain(tree.own().iter());
+        // The shared entries come last, so that their directories win over the implicit parents of the run's own.
+        let wanted = tree.own().iter().chain(tops.into_iter().flat_map(|top| tree.shared_from(top)));
         Vec::from_iter(BTreeMap::from_iter(wanted.filter(|(name, _)| !self.placed.contains_key(name))))
     }
 
@@ -417,7 +421,7 @@ impl Checkout {
             return Err(ErrorKind::NotFound.into());
         }
         let is_wanted = |name: &TreePath, placed: &PlacedInput| {
-            let above_output = || outputs.iter().any(|output| output.is_below(name)).then_some(&TreeNode::Directory);
+            let above_output = || outputs.iter().any(|output| output.is_below(name)).then_some(&TreeNode::DIRECTORY);
             name.is_empty() || tree.get(name).or_else(above_output) == Some(&placed.node)
         };
         let mut check = |name: &TreePath| {
@@ -466,7 +470,8 @@ impl Checkout {
         if !self.placed.contains_key(&name) {
             self.add_directory(name.parent())?;
             let path = local::prepare_path(&self.dir(), &name, true)?;
-            self.record_input(name, TreeNode::Directory, &path)?;
+            local::set_directory_mode(&path, DEFAULT_DIRECTORY_MODE);
+            self.record_input(name, TreeNode::DIRECTORY, &path)?;
         }
         Ok(())
     }
@@ -486,7 +491,10 @@ impl Checkout {
         for (name, node) in entries {
             let path = dir.join(name.to_path()?);
             let made = match node {
-                TreeNode::Directory => fs::create_dir(&path),
+                TreeNode::Directory(mode) => {
+                    let mode = if **node == TreeNode::DIRECTORY { DEFAULT_DIRECTORY_MODE } else { mode | 0o700 };
+                    fs::create_dir(&path).map(|()| local::set_directory_mode(&path, mode))
+                }
                 TreeNode::Link(text) => local::create_symlink(text, &path),
                 TreeNode::File(file) => match reader.read(file.content, 0).and_then(|bytes| {
                     write_file(&path, file, store.checksum(file.content), now, &mut KeepaliveReader(bytes, keepalive))

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::time::Duration;
 
-use mutirao_auth::nonce;
-use mutirao_os::FileStamp;
+use mutirao_os::{FileStamp, has_own_acl};
+use mutirao_wire::files::OUTPUT_FILE;
 
 use super::{Checkout, PlacedInput, walk, walk_from};
 use crate::attached::{DELETED_FILE, INTERNAL_OUTPUTS, Replacements, hidden_name};
@@ -32,8 +31,11 @@ pub struct RunOutputs {
     pub refusals: Vec<String>,
     /// The deleted inputs, excluding the contents of deleted directories. Only [`Checkout::changes`] fills this in.
     pub deleted: Vec<TreePath>,
-    /// The first directory whose permissions the run has changed. Only [`Checkout::changes`] sets this.
+    /// The first directory that the run has opened to others or closed to its owner, which the client does not repeat.
+    /// Only [`Checkout::changes`] sets this.
     pub directory_with_mode: Option<TreePath>,
+    /// The input files whose permissions the run has changed.
+    pub with_new_mode: Vec<TreePath>,
     /// How the run has changed its inputs. `None` without [`Checkout::detect_replacements`], or if that could not tell.
     pub replacements: Option<Replacements>,
     /// The files that are too large or unreadable, each with its error message.
@@ -80,10 +82,9 @@ impl Checkout {
                 replacements.directories.push(name.clone());
                 placed = None;
             }
-            if is_merged
-                && found.is_dir()
-                && self.default_dir_mode(placed).is_some_and(|it| it != FileStamp::of(found).mode)
-            {
+            let mode = FileStamp::of(found).directory_mode();
+            let is_widened = placed.is_some_and(|it| it.node.is_directory() && mode & !it.stamp.directory_mode() != 0);
+            if is_merged && found.is_dir() && (is_widened || mode & 0o700 != 0o700) {
                 outputs.directory_with_mode.get_or_insert_with(|| name.clone());
             }
             let needs_rehash = |it: &PlacedInput| found.is_file() && (it.is_racy || !self.has_reliable_stamps);
@@ -159,21 +160,6 @@ impl Checkout {
         stray_writes.map(|entry| format!("../../{}", entry.file_name().display())).collect()
     }
 
-    /// The permissions that a directory has if the run has not changed them.
-    fn default_dir_mode(&self, placed: Option<&PlacedInput>) -> Option<u32> {
-        // Probe with a new directory, because reading the umask would briefly change it for all threads.
-        static NEW_DIR_MODE: OnceLock<Option<u32>> = OnceLock::new();
-        let probe = || {
-            let path = self.root.join(nonce());
-            let mode = fs::create_dir(&path).and_then(|()| FileStamp::at(&path)).ok()?.mode;
-            fs::remove_dir(path).ok().and(Some(mode))
-        };
-        placed
-            .filter(|it| it.node == TreeNode::Directory)
-            .map(|it| it.stamp.mode)
-            .or_else(|| *NEW_DIR_MODE.get_or_init(probe))
-    }
-
     /// Whether this path is an input and still exists.
     pub fn has_input(&self, name: &TreePath) -> bool {
         self.placed.contains_key(name) && name.to_path().is_ok_and(|path| self.dir().join(path).exists())
@@ -210,6 +196,12 @@ impl Checkout {
             .unwrap_or_else(|| hidden_name(plain));
         if found.is_file() {
             outputs.add_file(&name, &path, &found, None);
+            // Unless the job has written the file, only the client's umask decides its permissions.
+            if plain != OUTPUT_FILE
+                && let Some(TreeNode::File(file)) = outputs.tree.remove(&name)
+            {
+                let _: io::Result<()> = outputs.tree.insert(name, TreeNode::File(FileEntry { mode: 0o666, ..file }));
+            }
         }
         self.changed.iter_mut().for_each(|changed| changed.push(path.clone()));
     }
@@ -243,10 +235,16 @@ impl RunOutputs {
         let node = match found.file_type() {
             _ if is_reserved || self.tree.len() + INTERNAL_OUTPUTS.len() >= MAX_ENTRIES => None,
             kind if kind.is_file() => return self.add_file(name, path, found, placed),
-            kind if kind.is_dir() => can_enter(path).then_some(TreeNode::Directory),
+            kind if kind.is_dir() => {
+                can_enter(path).then(|| TreeNode::Directory(sent_mode(path, FileStamp::of(found).directory_mode())))
+            }
             _ => fs::read_link(path).ok().map(|text| TreeNode::Link(text.into_os_string().into_encoded_bytes())),
         };
-        if node.is_some() && node.as_ref() == placed.map(|it| &it.node) {
+        let is_same = |it: &PlacedInput| match &node {
+            Some(TreeNode::Directory(mode)) => it.node.is_directory() && *mode == it.stamp.directory_mode(),
+            other => other.as_ref() == Some(&it.node),
+        };
+        if placed.is_some_and(is_same) {
             return false;
         }
         if node.is_none_or(|node| self.tree.insert(name.clone(), node).is_err()) {
@@ -268,7 +266,11 @@ impl RunOutputs {
         let added = hashed.and_then(|(content, stamp)| {
             is_allowed(content.size)?;
             self.local.files.insert(content, ObjectOrigin::Path(path.to_owned(), stamp));
-            self.tree.insert(name.clone(), TreeNode::File(FileEntry::from_stamp(content, stamp)))
+            let mode = sent_mode(path, stamp.mode);
+            if placed.is_some_and(|it| it.stamp.kind.is_file() && it.stamp.mode != mode) {
+                self.with_new_mode.push(name.clone());
+            }
+            self.tree.insert(name.clone(), TreeNode::File(FileEntry { mode, ..FileEntry::from_stamp(content, stamp) }))
         });
         if let Err(error) = added {
             let why = format!("the output {name:?} is lost: {error}");
@@ -298,6 +300,12 @@ impl RunOutputs {
             }
         }
     }
+}
+
+/// The permissions with which an output is sent. An access control list is not sent, and without it the mode could let
+/// in somebody whom the list keeps out.
+fn sent_mode(path: &Path, mode: u32) -> u32 {
+    if mode & 0o077 != 0 && has_own_acl(path) { mode & 0o700 } else { mode }
 }
 
 /// Whether a directory can be listed and traversed.

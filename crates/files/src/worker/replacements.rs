@@ -51,7 +51,7 @@ impl PlacedInput {
     /// Whether `found` is another file or directory than this input. `None` if it is of another type, or a symlink.
     pub(super) fn is_replaced_by(&self, found: &Metadata) -> Option<bool> {
         let has_same_type = match self.node {
-            TreeNode::Directory => found.is_dir(),
+            TreeNode::Directory(_) => found.is_dir(),
             TreeNode::File(_) => found.is_file(),
             TreeNode::Link(_) => false,
         };

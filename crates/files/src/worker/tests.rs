@@ -56,7 +56,7 @@ impl CheckoutFixture {
 fn describe(tree: &Tree) -> String {
     let letter = |content| (b' '..=b'z').find(|letter| Object::of(&[*letter]) == content).map_or('?', char::from);
     let word = |(name, node): (&TreePath, &TreeNode)| match node {
-        TreeNode::Directory => None,
+        TreeNode::Directory(_) => None,
         TreeNode::File(file) => Some(format!("{name}={}", letter(file.content))),
         TreeNode::Link(text) => Some(format!("{name}>{}", String::from_utf8_lossy(text))),
     };

@@ -125,6 +125,8 @@ pub struct TreeOptions {
     /// Whether the tree runs at the lowest priority. On Unix this needs a watchdog process and `is_measured`.
     #[serde(rename = "yields", default)]
     pub is_low_priority: bool,
+    /// The umask of the first process, if it is not that of its owner. Unix only.
+    pub umask: Option<u16>,
 }
 
 impl TreeOptions {
@@ -140,6 +142,7 @@ impl TreeOptions {
             is_measured: false,
             memory: None,
             is_low_priority: false,
+            umask: None,
         }
     }
 }

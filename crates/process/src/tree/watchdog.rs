@@ -13,7 +13,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
-use mutirao_os::now;
+use mutirao_os::{now, set_umask, umask};
 use mutirao_primitives::time::Time;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
@@ -194,7 +194,13 @@ impl TreeWatchdog {
         let input_inode = input.metadata().map_or(0, |found| found.ino());
         command.stdin(input).stdout(output).stderr(errors);
         let meter = options.is_measured.then(|| UsageMeter::new(options.memory, is_process));
-        let mut spawn = move || children::start(&mut command).map(|child| Pid::from_child(&child));
+        let job_umask = if is_process { options.umask } else { None };
+        let mut spawn = move || {
+            let own_umask = job_umask.map(set_umask);
+            let child = children::start(&mut command);
+            own_umask.map(set_umask);
+            child.map(|child| Pid::from_child(&child))
+        };
         let (first, sandboxed) = match start.sandbox {
             Some(sandbox) => ActiveSandbox::start(sandbox, start.pid_seed, spawn)
                 .map(|(first, sandboxed)| (first, Some(sandboxed)))?,
@@ -301,12 +307,18 @@ fn build_command(start: &StartRequest, is_process: bool) -> Command {
     // wrapper that asks the kernel to kill it when the watchdog dies.
     let wrapper = if is_process && start.options.lease.is_some() { self_command(EXEC_WRAPPER) } else { None };
     let mut words = start.argv.iter();
-    let mut command = match wrapper {
-        Some(mut wrapper) => {
+    let mut command = match (wrapper, start.options.umask) {
+        (Some(mut wrapper), _) => {
             wrapper.arg(std::process::id().to_string());
             wrapper
         }
-        None => Command::new(words.next().map(AsRef::as_ref).unwrap_or_default()),
+        // A thread cannot change the umask without changing it for the whole program.
+        (None, Some(mask)) if !is_process && mask != umask() => {
+            let mut shell = Command::new("/bin/sh");
+            shell.args(["-c", &format!(r#"umask {mask:o}; exec "$@""#), "sh"]);
+            shell
+        }
+        (None, _) => Command::new(words.next().map(AsRef::as_ref).unwrap_or_default()),
     };
     command.args(words).process_group(start.options.group.unwrap_or(0));
     for (name, value) in &start.variables {

@@ -38,6 +38,8 @@ pub(super) struct PreparedCommand {
     pub(super) view: Option<View>,
     /// The GPU units that are hidden from the command. `None` if something else decides which it sees.
     pub(super) hidden_cards: Option<Vec<u32>>,
+    /// `None` for the worker's umask.
+    pub(super) umask: Option<u16>,
 }
 
 impl PreparedCommand {
@@ -53,6 +55,7 @@ impl PreparedCommand {
             stubs: None,
             view: None,
             hidden_cards: None,
+            umask: None,
         }
     }
 
@@ -61,6 +64,7 @@ impl PreparedCommand {
     }
 
     pub(super) fn spawn(&self, streams: StdioHandles, options: TreeOptions) -> io::Result<(ProcessTree, TreeWaiter)> {
+        let options = TreeOptions { umask: self.umask, ..options };
         #[cfg(unix)]
         return ProcessTree::spawn_with(self.sandbox(), self.view.as_ref(), &self.command, streams, options);
         #[cfg(windows)]
@@ -142,7 +146,8 @@ impl ShellService {
         project::offer_view_builder(&mut command, spec, sandbox_dirs.is_some(), context);
         // Set this last and unconditionally, so that neither the job nor its conda environment can override it.
         command.env(SANDBOXED_VARIABLE, if sandbox_dirs.is_some() { "1" } else { "0" });
-        let mut prepared = PreparedCommand { stubs, ..PreparedCommand::new(command, sandbox_dirs) };
+        let mut prepared =
+            PreparedCommand { stubs, umask: spec.umask(), ..PreparedCommand::new(command, sandbox_dirs) };
         let has_gpu = context.0.grant.as_ref().is_some_and(|grant| grant.needs.gpu_count() > 0);
         if !has_gpu && prepared.sandbox_dirs.is_none() && !spec.env.contains_key(crate::resources::DEVICES) {
             let held = prepared.hidden_cards.insert(unrequested::held_cards());

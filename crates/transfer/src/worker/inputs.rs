@@ -79,7 +79,7 @@ impl RunInputs {
         let has_params_file = tree.remove(&name(PARAMS_MARK)).is_some();
         let input = main_input(&tree, datasets);
         if let Some(after) = after {
-            if tree.get(&name(DIRECTORY)).is_some_and(|node| *node != TreeNode::Directory) {
+            if tree.get(&name(DIRECTORY)).is_some_and(|node| !node.is_directory()) {
                 return Err(refused(format!(
                     "the input name `{DIRECTORY}` is reserved for the outputs of --after jobs"
                 )));

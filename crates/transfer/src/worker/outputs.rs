@@ -90,7 +90,7 @@ pub(super) fn deliver(
     }
     outputs.left_behind.extend(workspace.project.get().into_iter().flat_map(JobProject::lost));
     checkout.add_internal(&mut outputs, OUTPUT_FILE);
-    let count = outputs.tree.iter().filter(|(_, node)| **node != TreeNode::Directory).count();
+    let count = outputs.tree.iter().filter(|(_, node)| !node.is_directory()).count();
     if let Outcome::Ok(result) = outcome {
         check_expected(expected, checkout, &mut outputs, result);
         if result.as_str().len() > MAX_JSON_BYTES {
@@ -131,6 +131,9 @@ pub(super) fn deliver(
                 Some(replacements) => OutputsSummary::record_replacements(result, replacements),
                 None if expected.is_empty() || may_edit_inputs(expected, checkout) => {}
                 None => OutputsSummary::record_replacements(result, &Replacements::default()),
+            }
+            if !is_merged {
+                OutputsSummary::record_new_modes(result, &outputs.with_new_mode);
             }
         }
         (None, _) => send(run_files, &mut outputs, None)?,
@@ -273,8 +276,8 @@ fn drop_unsupported(run_files: &RunFiles, outputs: &mut RunOutputs) -> io::Resul
                     "the job wrote too many files, or the name {name:?} is invalid; expected {FILE_NAME_FORM}"
                 ));
             }
-            Some(TreeNode::Directory) if is_empty => {}
-            Some(TreeNode::Directory) => outputs.left_behind.push(format!("{name}/")),
+            Some(TreeNode::Directory(_)) if is_empty => {}
+            Some(TreeNode::Directory(_)) => outputs.left_behind.push(format!("{name}/")),
             Some(_) => outputs.left_behind.push(name.to_string()),
             None => {}
         }

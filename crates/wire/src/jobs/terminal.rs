@@ -104,6 +104,9 @@ pub struct TerminalSnapshot {
     /// sharing it.
     #[serde(skip_serializing_if = "Not::not")]
     pub refuses_copy: bool,
+    /// The user's umask, which the command gets in place of the worker's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub umask: Option<u16>,
 }
 
 /// How a command's environment on the worker differed from its [`TerminalSnapshot`]. Each list holds names from the

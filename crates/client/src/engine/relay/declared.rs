@@ -85,7 +85,7 @@ impl DeclaredFiles {
         }
         let output_dir = self.output_dir.iter().filter_map(|path| project.name_of(path));
         for dir in output_dir.chain([project.dir.clone()]).filter(|dir| !dir.is_empty()) {
-            moved.insert(dir, TreeNode::Directory)?;
+            moved.insert(dir, TreeNode::DIRECTORY)?;
         }
         Ok((moved, spec.to_value()))
     }
@@ -123,6 +123,9 @@ impl DeclaredCollector {
             let entry = entry?;
             let path = &links::follow(&dir.join(entry.file_name()))?;
             if entry.file_type()?.is_dir() {
+                if !path.exists() {
+                    files.create_dir_with_mode(path, FileStamp::at(entry.path())?.mode).map_err(with_path(path))?;
+                }
                 self.install(job, &entry.path(), path)?;
                 continue;
             }
@@ -159,7 +162,7 @@ impl DeclaredCollector {
         for (name, node) in all.iter().filter(|(name, _)| !tops.iter().any(|top| *name == top || top.is_below(name))) {
             match tops.iter().find(|top| top.is_empty() || name.is_below(top)) {
                 Some(top) => tree.insert(name.relative_to(top), node.clone())?,
-                None => left.extend((*node != TreeNode::Directory).then(|| name.to_string())),
+                None => left.extend((!node.is_directory()).then(|| name.to_string())),
             }
         }
         let mut repeated = Vec::new();

@@ -94,7 +94,9 @@ impl JobRelay {
             find_software,
         });
         let omitted = Vec::from_iter(exported().0.into_keys().filter(|name| !is_inherited(name)));
-        shared.emit(&json!({"EVENT": "READY", "ADDRESS": master.address().to_string(), "NOT_INHERITED": omitted}));
+        let address = master.address().to_string();
+        let umask = cfg!(unix).then(mutirao_os::umask);
+        shared.emit(&json!({"EVENT": "READY", "ADDRESS": address, "NOT_INHERITED": omitted, "UMASK": umask}));
         shared.session_to(master)?;
         let mut transfers = Vec::new();
         for _ in 0..2 {

@@ -127,7 +127,8 @@ impl TerminalSurvey {
             self.sbatch_script = all.iter().find(|it| it.directives.is_some()).map(|it| (Arc::clone(it), line.clone()));
         }
 
-        let mut terminal = TerminalSnapshot::default();
+        let mut terminal =
+            TerminalSnapshot { umask: cfg!(unix).then(mutirao_os::umask), ..TerminalSnapshot::default() };
         for (name, usage) in all.iter().flat_map(|it| &it.variables) {
             let is_given = spec.env.contains_key(name) || spec.inherited.is_some() && is_inherited(name);
             match usage {

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use mutirao_files::local::with_path;
 use mutirao_files::{FileEntry, TreeNode};
 
-use super::modes::{ModePolicy, modes_of_renamed_directories};
 use super::plan::{MergePlan, PlannedWrite, stamp_at, starts_with};
 use super::report::MergeDifference;
 use crate::files::incidental::NamedPaths;
+use crate::files::modes::{ModePolicy, directory_limit};
 use crate::files::outputs::JobOutputs;
 use crate::files::saved::{FileSource, SavedOutputs};
 use crate::user_files::{Destination, FileVersion, OldVersionPolicy, PartialFile, delay_exit, narrowed};
@@ -87,8 +87,9 @@ impl MergeCommit<'_> {
             let path = partial.destination().path.clone();
             let (base, found) = versions[&path];
             let mode = |inherited: Option<u32>, present| {
-                let present = if base.mode().is_some() { inherited.unwrap_or(present) } else { present };
-                self.modes.merged(file, base, found, present)
+                // A file on disk that the merge removes first hands nothing down.
+                let is_inherited = base.mode().or(found.mode()).is_some();
+                self.modes.merged(file, base, found, if is_inherited { inherited.unwrap_or(present) } else { present })
             };
             partial.complete(file.modified, mode)?;
             partial.close();
@@ -135,7 +136,6 @@ impl MergeCommit<'_> {
             removed.map_err(|error| (removal.path.clone(), error))?;
         }
         let consumes_input = self.consumes_input(edits);
-        let directory_modes = modes_of_renamed_directories(self.plan);
         for (write, is_edit) in self.plan.writes.iter().zip(edits) {
             let PlannedWrite { path, found, .. } = write;
             let was_own = write.earlier.is_some_and(|it| it.is_same_batch && (!it.is_edited || self.saved.is_update));
@@ -147,9 +147,8 @@ impl MergeCommit<'_> {
             };
             let written = match &write.node {
                 _ if write.is_present() => self.accept_existing(write, source),
-                TreeNode::Directory => {
-                    let mode = directory_modes.get(&write.name).copied().unwrap_or(0o777);
-                    self.saved.put(path, None, FileSource::Written, true, || files.create_dir_with_mode(path, mode))
+                TreeNode::Directory(mode) => {
+                    self.saved.put(path, None, FileSource::Written, true, || files.create_dir_with_mode(path, *mode))
                 }
                 TreeNode::Link(text) => {
                     put(&mut || files.create_link(text, path, write.bounds.as_ref().ok_or(ErrorKind::InvalidInput)?))
@@ -186,8 +185,14 @@ impl MergeCommit<'_> {
             Some(content) if source == FileSource::Written => self.saved.record_unchanged(&write.path, content),
             content => self.saved.put(&write.path, content, source, true, || Ok(()))?,
         }
-        let TreeNode::File(file) = &write.node else { return Ok(()) };
-        self.set_attributes(write, write.found, write.base, file)
+        match write.node {
+            TreeNode::File(file) => self.set_attributes(write, write.found, write.base, &file),
+            TreeNode::Directory(mode) => {
+                let limit = if write.base == FileVersion::Directory { mode } else { directory_limit(mode) };
+                self.saved.files.restrict_dir(&write.path, limit)
+            }
+            TreeNode::Link(_) => Ok(()),
+        }
     }
 
     fn old_version_policy(&self, write: &PlannedWrite, is_edit: bool) -> OldVersionPolicy {

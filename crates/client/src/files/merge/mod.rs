@@ -20,7 +20,6 @@
 
 mod commit;
 mod log;
-mod modes;
 mod plan;
 mod report;
 mod symlinks;
@@ -39,12 +38,12 @@ use mutirao_wire::setup::is_from_neighbour;
 
 use self::commit::{MergeAbort, MergeCommit};
 use self::log::MergeLog;
-use self::modes::ModePolicy;
 use self::plan::{MergePlan, MergePlanner};
 use self::report::{MergeDifference, MergeDifferences};
 use super::SaveReport;
 use super::incidental::NamedPaths;
 use super::inputs::InputFiles;
+use super::modes::ModePolicy;
 use super::outputs::JobOutputs;
 use super::saved::SavedOutputs;
 use crate::engine::saving::{folder_of, left_behind_message};
@@ -258,7 +257,7 @@ impl OutputMerge {
         for removal in &plan.removals {
             log.record_change(&removal.name, job.as_str(), FileVersion::Absent);
         }
-        for write in plan.writes.iter().filter(|write| !write.is_present() || write.node != TreeNode::Directory) {
+        for write in plan.writes.iter().filter(|write| !write.is_present() || !write.node.is_directory()) {
             log.record_change(&write.name, job.as_str(), FileVersion::of(&write.node));
         }
     }

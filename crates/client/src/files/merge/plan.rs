@@ -14,10 +14,10 @@ use mutirao_files::project::{ENVIRONMENT_MARKERS, PARENT, is_environment, is_in_
 use mutirao_files::{FileEntry, Object, Tree, TreeNode, TreePath};
 use mutirao_os::{FileStamp, current_metadata, is_write_protected, state_directory, user_id};
 
-use super::modes::ModePolicy;
 use super::report::MergeDifference;
 use super::{JobToMerge, OutputMerge};
 use crate::files::incidental::{NamedPaths, is_cache};
+use crate::files::modes::ModePolicy;
 use crate::files::saved::{EarlierOutput, SavedOutputs};
 use crate::user_files::links::LinkBounds;
 use crate::user_files::{FileVersion, canonical, canonical_parent, locked};
@@ -197,7 +197,7 @@ impl<'a> MergePlanner<'a> {
         for (name, node) in outputs.iter() {
             let path = name.to_path()?;
             let target = if let TreeNode::Link(text) = node { TreeNode::target(name, text) } else { None };
-            let is_directory = *node == TreeNode::Directory;
+            let is_directory = node.is_directory();
             if is_cache(&path) || self.is_in_environment(name, is_directory, !is_directory)? {
                 skipped.push(name.clone());
             } else if is_in_git(&path) || target.is_some_and(|it| it.to_path().is_ok_and(|it| is_in_git(&it))) {
@@ -212,7 +212,7 @@ impl<'a> MergePlanner<'a> {
         }
         // Drop input directories that are now empty: they were among the outputs only as parents of other entries.
         for name in Vec::from_iter(
-            outputs.iter().filter(|(_, node)| **node == TreeNode::Directory).map(|(name, _)| name.clone()),
+            outputs.iter().filter(|(_, node)| **node == TreeNode::DIRECTORY).map(|(name, _)| name.clone()),
         )
         .iter()
         .rev()
@@ -370,7 +370,7 @@ impl<'a> MergePlanner<'a> {
         } else if replaces_file && !write.is_present() && has_other_links(&write.path) {
             self.add_difference(MergeDifference::HardLink, name.to_path()?);
         }
-        if *node == TreeNode::Directory {
+        if node.is_directory() {
             let is_new = !write.is_present();
             let existing = if is_new { write.existing_dir.clone() } else { write.path.clone() };
             let is_protected = !is_new && is_write_protected(&existing);
@@ -407,7 +407,7 @@ impl<'a> MergePlanner<'a> {
             return Ok((path, None, FileVersion::Absent));
         }
         let has_kind_of_target = match node {
-            TreeNode::Directory => path.is_dir(),
+            TreeNode::Directory(_) => path.is_dir(),
             TreeNode::File(_) => path.is_file() && base != FileVersion::Absent,
             TreeNode::Link(_) => false,
         };
@@ -460,7 +460,7 @@ impl<'a> MergePlanner<'a> {
         match (write.earlier.filter(|earlier| !earlier.is_edited), &write.node) {
             (Some(earlier), _) if earlier.is_same_batch && self.saved.is_update => None,
             _ if found.content().is_none() => Some(MergeDifference::Blocked),
-            (_, TreeNode::Directory) => Some(MergeDifference::Blocked),
+            (_, TreeNode::Directory(_)) => Some(MergeDifference::Blocked),
             _ if self.saved.changed_since_start(&write.path) => Some(MergeDifference::Changed),
             (Some(_), TreeNode::File(file)) if is_newer(file) => Some(MergeDifference::Changed),
             (Some(_), _) if !self.named.is_appended(name) => Some(MergeDifference::EarlierResult),

@@ -69,7 +69,9 @@ impl MergeDifference {
                 format!("{names} is never merged, so what the jobs have staged with Git is not staged here")
             }
             MergeDifference::DirectoryMode => {
-                format!("the jobs set the permissions of the directories {names}; those permissions are not merged")
+                format!(
+                    "the jobs opened the directories {names} to others, or closed them to you; those permissions are not merged"
+                )
             }
             MergeDifference::GuestMode => {
                 format!(

@@ -30,7 +30,7 @@ impl MergePlanner<'_> {
         let mut replaced: Vec<TreePath> = Vec::new();
         for (name, node) in outputs.iter() {
             let is_replaced = match (self.base(name), node) {
-                (FileVersion::File(..), TreeNode::File(_)) | (FileVersion::Directory, TreeNode::Directory) => {
+                (FileVersion::File(..), TreeNode::File(_)) | (FileVersion::Directory, TreeNode::Directory(_)) => {
                     self.summary.is_replaced(name, node) == Some(true)
                 }
                 (base, _) => matches!(base, FileVersion::File(..) | FileVersion::Directory),
@@ -59,7 +59,7 @@ impl MergePlanner<'_> {
     pub(super) fn is_ambiguous_outside(&self, name: &TreePath, path: &Path, found: FileVersion) -> bool {
         let is_own = || self.saved.earlier_output(path, found).is_some_and(|earlier| !earlier.is_edited);
         !path.starts_with(&self.cwd)
-            && self.summary.is_replaced(name, &TreeNode::Directory).is_none()
+            && self.summary.is_replaced(name, &TreeNode::DIRECTORY).is_none()
             && self.base(name) != FileVersion::Absent
             && !is_own()
     }

@@ -267,6 +267,11 @@ impl CommandSpec {
         }
     }
 
+    /// The umask of the command. `None` for that of the worker.
+    pub fn umask(&self) -> Option<u16> {
+        Some(self.terminal.as_ref()?.umask? & 0o777)
+    }
+
     /// The command's arguments and shell line, whichever are set.
     pub fn texts(&self) -> impl Iterator<Item = &str> {
         self.command.iter().chain(&self.line).map(String::as_str)
