@@ -368,7 +368,7 @@ large_software() {
 
 snakemake_plugin() {
     needs_namespaces
-    needs bwa samtools python3 python3-venv
+    needs bwa git make samtools python3 python3-venv
     other_python --snakemake "$@"
 }
 
