@@ -628,10 +628,7 @@ mod tests {
             args.time_limit().is_some(),
         )
         .map(|(_, reply)| reply);
-        let sent = script.requests().into_iter().filter_map(|body| match body {
-            Body::Submit(submit) => Some(*submit),
-            _ => None,
-        });
+        let sent = script.requests().into_iter().filter_map(|body| body.as_submit().cloned());
         (format_result(&args, outcome, false), sent.collect())
     }
 
