@@ -42,6 +42,29 @@ fn a_user_gets_no_other_service_no_colleagues_job_and_no_worker_without_a_sandbo
 }
 
 #[test]
+fn each_person_who_uses_a_shared_invitation_is_a_separate_user() {
+    let alpha = lab("alpha");
+    let invitation = alpha.invite("--user student --uses 4");
+    let join_as = |name: &str| {
+        let account = Account::new();
+        assert!(account.ok(&invitation).contains(&format!("as the user {name}.")));
+        account
+    };
+    let bia = join_as("student");
+    let caio = join_as("student-2");
+    let job = caio.ok("node submit -- true | cut -d ' ' -f 1");
+    bia.fails(&format!("node job show {job}"), "there is no job");
+    invited(&alpha, "--user student-2", "").ok(&format!("node job ls | grep {job}"));
+
+    alpha.ok("node admin revoke student-2");
+    caio.fails("node job ls", "revoked");
+    bia.ok("node job ls; node down --leave");
+    alpha.ok("node down; node up");
+    join_as("student-3").fails(&format!("node job show {job}"), "there is no job");
+    alpha.ok("node invite --list | grep 'student-3 .*joined'");
+}
+
+#[test]
 #[ignore = "needs Landlock"]
 fn a_users_commands_and_setups_stay_sandboxed_through_retries_and_restarts() {
     let alpha = lab("alpha");

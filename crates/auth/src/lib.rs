@@ -41,7 +41,7 @@ pub use rotation::read_keys;
 pub use seal::SEAL_OVERHEAD;
 pub use secret::{Secret, SecretError, SecretKey};
 pub use token::{Claims, TokenError, TokenRequest, TokenRole, inspect};
-pub use user::{UserClaims, is_common_queue, parse_user_name, shown_key};
+pub use user::{MAX_USER_BYTES, UserClaims, is_common_queue, parse_user_name, shown_key};
 
 /// The error for a caller that has not authenticated.
 pub fn unauthorized(detail: impl Into<String>) -> ErrorAnswer {

@@ -23,7 +23,7 @@ pub(super) const SANDBOXED_ROLE: &str = "confined-user";
 
 /// The maximum length of a user name. It must fit in the stored name of a file set, together with the 33 bytes that the
 /// command line generates for that name.
-const MAX_USER_BYTES: usize = 24;
+pub const MAX_USER_BYTES: usize = 24;
 
 const MAX_PREFIXES: usize = 16;
 

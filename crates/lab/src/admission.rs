@@ -20,6 +20,7 @@ use crate::clones::{self, CloneStatus};
 use crate::contacts::MachineInfo;
 use crate::home::LabHome;
 use crate::invitation::IssuedInvitations;
+use crate::names::NamePicker;
 use crate::profile::{MasterAddresses, MemberProfile};
 use crate::proof::{LabProof, MemberProof};
 use crate::roster::{LabRoster, MemberRole, RosterMember, parse_name};
@@ -169,7 +170,8 @@ fn admit(
             if let Some(previous) = previous.and_then(|id| roster.members.get_mut(&id)) {
                 previous.revoked |= previous.role != MemberRole::Master;
             }
-            redeem(&mut invitations, &mut roster, request, lab.as_deref(), now)
+            let names = NamePicker::load(home, &roster, &invitations)?;
+            redeem(&mut invitations, &mut roster, &names, request, lab.as_deref(), now)
         };
         match admitted {
             Ok(member) => {
@@ -232,6 +234,7 @@ fn admit(
 fn redeem(
     invitations: &mut IssuedInvitations,
     roster: &mut LabRoster,
+    names: &NamePicker,
     request: &AdmissionRequest,
     lab: Option<&str>,
     now: u64,
@@ -246,14 +249,15 @@ fn redeem(
     };
     invitation.check(now).map_err(|why| refusal(&why.to_string()))?;
     // Somebody else may have joined under this name since the invitation was made.
-    if matches!(invitation.role, MemberRole::Client | MemberRole::User) {
+    if invitation.role == MemberRole::Client || invitation.is_personal {
         roster.check_name(&invitation.name, invitation.role).map_err(|why| refusal(&why.to_string()))?;
     }
     invitation.uses -= 1;
     let name = match invitation.role {
+        MemberRole::User if !invitation.is_personal => names.for_user(roster, &invitation.name),
         MemberRole::Client | MemberRole::User => invitation.name.clone(),
         MemberRole::Neighbour => roster.admit_neighbour(&invitation.name, lab, request.accepts_connection)?,
-        MemberRole::Worker | MemberRole::Master => roster.unused_name(&parse_name(&request.name)?),
+        MemberRole::Worker | MemberRole::Master => names.for_machine(roster, &parse_name(&request.name)?),
     };
     let is_sandboxed = invitation.role == MemberRole::Worker && !invitation.is_trusted;
     let machine_user = is_sandboxed.then(|| roster.new_machine_user(&name));
@@ -308,8 +312,16 @@ mod tests {
         let home = LabHome(dir.path().to_owned());
         Secret::create(home.path("secret")).unwrap();
         home.write("cert.pem", "-----BEGIN CERTIFICATE-----\nYWJj\n-----END CERTIFICATE-----\n").unwrap();
-        let invitation =
-            IssuedInvitation { role, name: "rui".into(), uses, expires: DAY, circle: None, is_trusted: false };
+        let is_personal = role == MemberRole::User && uses == 1;
+        let invitation = IssuedInvitation {
+            role,
+            name: "rui".into(),
+            uses,
+            expires: DAY,
+            circle: None,
+            is_trusted: false,
+            is_personal,
+        };
         home.save(&IssuedInvitations { invitations: [(fingerprint(b"open"), invitation)].into_iter().collect() })
             .unwrap();
         (dir, home)
@@ -368,6 +380,7 @@ mod tests {
             expires: DAY,
             circle: None,
             is_trusted: false,
+            is_personal: false,
         };
         home.save(&IssuedInvitations { invitations: [(fingerprint(b"open"), invitation)].into_iter().collect() })
             .unwrap();
@@ -416,6 +429,23 @@ mod tests {
         let invitations = json!({"format": 1, "invitations": {fingerprint(b"open"): invitation}});
         home.write("invitations.json", &invitations.to_string()).unwrap();
         assert_eq!(["a", "b"].map(|key| machine_user_in(join(&home, key, 0).unwrap()).is_some()), [false, true]);
+    }
+
+    #[test]
+    fn two_masters_that_cannot_reach_each_other_give_no_two_users_the_same_name() {
+        let profiles = ["first", "second"].map(|key| MemberProfile { key: key.into(), ..MemberProfile::default() });
+        let mut roster = LabRoster { name: "first".into(), ..LabRoster::default() };
+        for profile in &profiles {
+            roster.members.insert(profile.id(), RosterMember { name: profile.key.clone(), ..RosterMember::default() });
+        }
+        let tagged = format!("rui-m{:.5}", profiles[1].id());
+        for (profile, stem) in profiles.iter().zip(["rui", &tagged]) {
+            let (_dir, home) = lab(MemberRole::User, 2);
+            home.save(profile).unwrap();
+            home.save(&roster).unwrap();
+            let names = ["a", "a", "b"].map(|key| join(&home, key, 0).unwrap().name);
+            assert_eq!(names, [stem, stem, &format!("{stem}-2")]);
+        }
     }
 
     #[test]

@@ -118,6 +118,10 @@ pub struct IssuedInvitation {
     /// Whether an invited worker gets the rights of a client, instead of those of a sandboxed user.
     #[serde(rename = "trusted", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_trusted: bool,
+    /// Whether this invites one machine of the user `name`, who may be a member already. With any other invitation for
+    /// users, each machine becomes a new user.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_personal: bool,
 }
 
 impl IssuedInvitation {

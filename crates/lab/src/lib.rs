@@ -23,6 +23,7 @@ pub mod home;
 pub mod hosts;
 pub mod invitation;
 pub mod keys;
+mod names;
 pub mod neighbours;
 pub mod profile;
 mod proof;

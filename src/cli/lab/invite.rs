@@ -78,7 +78,7 @@ pub(crate) struct InviteArgs {
     #[arg(long, group = "what")]
     master: bool,
 
-    /// How many machines can use the invitation
+    /// How many machines can use the invitation. With --user, each becomes a separate user: NAME, NAME-2 and so on
     #[arg(long, value_name = "COUNT", default_value = "1", value_parser = whole_number::<u32>(1..=u32::MAX))]
     uses: u32,
 
@@ -213,8 +213,12 @@ fn issue(
     let circle = args.circle.as_ref().map(|circle| create_circle(home, circle)).transpose()?;
     let key = if circle.is_some() { invitation_key(&secret) } else { id };
     let is_trusted = args.trust || !args.ssh.is_empty();
-    let record =
-        IssuedInvitation { role, name, uses: args.uses, expires: now() + ttl.as_secs() + 1, circle, is_trusted };
+    let is_personal = role == MemberRole::User && args.uses == 1 && args.ssh.len() <= 1;
+    if is_personal && roster.members.values().any(|member| member.name == name) {
+        eprintln!("note: the new machine will see the earlier jobs of {name}; for another person, choose another name");
+    }
+    let expires = now() + ttl.as_secs() + 1;
+    let record = IssuedInvitation { role, name, uses: args.uses, expires, circle, is_trusted, is_personal };
     issued.invitations.insert(key, record.clone());
     home.save(&issued)?;
 
