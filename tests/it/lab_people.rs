@@ -104,13 +104,24 @@ fn a_terminal_asks_before_a_colleagues_work_is_cancelled() {
 }
 
 #[test]
-#[ignore = "extended suite: .ci/run ignored"]
-fn a_secret_in_a_jobs_variables_gets_one_warning_at_every_entrance() {
+fn only_its_owner_can_read_a_jobs_variables() {
     let alpha = lab("alpha");
-    let warnings = |line: &str| alpha.ok(&format!("{line} 2>&1")).matches("other users can read").count();
-    alpha.ok(r#"echo '{"SERVICE":"shell","METHOD":"run","PARAMS":{"line":"true","env":{"A_TOKEN":"x"}}}' >jobs"#);
-    assert_eq!(warnings("node submit --env A_TOKEN=x -- true"), 1);
-    assert_eq!(warnings("node each --env A_TOKEN=x true ::: 1 2"), 1);
-    assert_eq!(warnings("node submit --file jobs"), 1);
-    assert_eq!(warnings("A_TOKEN=x node each --inherit-env --env N=2 true ::: 1"), 0);
+    let ana = invited(&alpha, "--client ana", "");
+    let bob = invited(&alpha, "--client bob", "");
+    ana.ok(r#"echo '{"SERVICE":"shell","PARAMS":{"line":"true","env":{"A_TOKEN":"hunter2"}}}' >jobs"#);
+    ana.ok("node submit --wait --file jobs; node each --batch b --env A_TOKEN=hunter2 true ::: 1");
+    let job = ana.ok("echo false > s; node submit --env A_TOKEN=hunter2 --input s -- sh s | cut -d ' ' -f 1");
+    ana.until(&format!("node job ls --status failed | grep {job}"));
+    alpha.ok("node down; node up");
+
+    assert_eq!(ana.ok("node job ls --json").matches("hunter2").count(), 3);
+    for other in [&alpha, &bob] {
+        let shown =
+            other.ok(&format!("node job ls --json; node job ls --batch b --json; node job show {job} 2>&1 || true"));
+        assert!(shown.contains(r#""A_TOKEN":null"#) && !shown.contains("hunter2"), "{shown}");
+    }
+    assert!(alpha.ok(&format!("node job show {job} --reproduce r 2>&1")).contains("owner can read A_TOKEN"));
+    let retry = format!(r#"node tool send '{{"TASK":"RETRY","JOB_ID":"{job}","FILES":"other"}}' 2>&1 || true"#);
+    assert!(bob.ok(&retry).contains("only its owner or an administrator"));
+    ana.ok(&format!("echo 'test $A_TOKEN = hunter2' > s; node job retry --input s {job}; node job show --wait {job}"));
 }

@@ -444,7 +444,6 @@ const MESSAGE_PARSERS: &[(&str, &str)] = &[
     ("crates/service/src/gpus/nvidia_smi.rs", "device handle"),
     ("src/cli/launcher.rs", "bad option"),
     ("src/cli/toml_error.rs", ""),
-    ("crates/client/src/engine/terminal/secrets.rs", "PRIVATE KEY"),
     // These only avoid showing the same sentence twice.
     ("crates/core/src/node/why.rs", "(&denial)"),
     ("crates/state-machine/src/refusals.rs", "(&denial)"),

@@ -93,7 +93,7 @@ class Variables:
                     inherit = "" if is_withheld else "inherit_env=True, or "
                     note(
                         f"a call looked up ${name}, which is set here but not on its worker; pass "
-                        f"{inherit}env={{{name!r}: ...}} if others may see the value"
+                        f"{inherit}env={{{name!r}: ...}}"
                     )
 
 

@@ -53,8 +53,8 @@ pub(crate) struct JobSettings {
     #[arg(long, conflicts_with_all = ["local", "inherit_env"])]
     neighbours: bool,
 
-    /// Set an environment variable; without =VALUE, use its current value; can be repeated. Other users can read
-    /// it, so pass secrets with --inherit-env
+    /// Set an environment variable; without =VALUE, use its current value; can be repeated. Other users are not
+    /// shown the value
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = parse_env)]
     pub(crate) env: Vec<(String, String)>,
 

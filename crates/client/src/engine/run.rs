@@ -15,7 +15,7 @@ use mutirao_wire::{Address, BatchName, Capability, JobId, JobOptions, OPEN_PREFI
 use uuid::Uuid;
 
 use super::changes::InputChanges;
-use super::terminal::{ExposedSecrets, first_program};
+use super::terminal::first_program;
 use super::{BatchMode, BatchPlan, EngineEvent, Error};
 use crate::Client;
 use crate::ask::AskError;
@@ -107,7 +107,6 @@ pub struct BatchRun {
     pub(super) master: Connection,
     pub(super) update: Option<BatchUpdate>,
     pub(super) sharing: Option<(SharedInputs, FileSetHold)>,
-    secrets: ExposedSecrets,
     /// The platforms of the master's workers, once a job with compiled inputs has needed them.
     platforms: Option<WorkerPlatforms>,
     has_noted_platform: bool,
@@ -211,7 +210,6 @@ impl BatchRun {
             update,
             sharing: None,
             variables: None,
-            secrets: ExposedSecrets::default(),
             platforms: None,
             has_noted_platform: false,
             inheritance: None,
@@ -399,9 +397,6 @@ impl BatchRun {
         let (Some(survey), true) = (&mut self.plan.survey, is_shell(&submit.service, &submit.method)) else {
             return Ok(());
         };
-        for warning in self.secrets.warnings(&spec.env) {
-            (self.plan.show)(EngineEvent::Explanation(&warning));
-        }
         let terminal = survey.describe(spec);
         for line in survey.sbatch_warning(spec, self.plan.total == Some(1)).iter().flat_map(|text| text.lines()) {
             (self.plan.show)(EngineEvent::Explanation(&printable(&line.replace(char::is_control, " "))));

@@ -55,8 +55,8 @@ impl Reproduction<'_> {
     /// Writes everything into `dir`, which must be new or empty. Returns a warning for each thing that cannot be
     /// reproduced.
     pub fn write(&self, master: &Connection, dir: &Path) -> io::Result<Vec<String>> {
-        let spec = match &self.provenance.spec {
-            Some(spec) if spec.resident.is_none() => spec,
+        let mut spec = match &self.provenance.spec {
+            Some(spec) if spec.resident.is_none() => spec.clone(),
             None if self.provenance.is_command => {
                 return Err(io::Error::other(
                     "the master does not keep a command of more than 4 KiB after its job has succeeded, \
@@ -65,6 +65,7 @@ impl Reproduction<'_> {
             }
             _ => return Err(io::Error::other("only commands can be reproduced, not calls of services or from Python")),
         };
+        let hidden = spec.remove_hidden_env();
         spec.check().map_err(io::Error::other)?;
         if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
             return Err(with_path(dir)(io::Error::other("expected a new or empty directory")));
@@ -100,8 +101,13 @@ impl Reproduction<'_> {
         }
         write(dir.join("inputs.sha256"), 0o666, &Vec::from_iter(self.provenance.hashes().flat_map(checksum_line)))?;
         // Keep the script private, because it contains the values of `--env`.
-        write(dir.join(SCRIPT), 0o700, self.script(spec, &conda_variables).as_bytes())?;
-        Ok(self.limitations(spec))
+        write(dir.join(SCRIPT), 0o700, self.script(&spec, &conda_variables).as_bytes())?;
+        let mut gaps = self.limitations(&spec);
+        if !hidden.is_empty() {
+            let names = hidden.join(", ");
+            gaps.push(format!("only the job's owner can read {names}; export your own before you run the script"));
+        }
+        Ok(gaps)
     }
 
     fn limitations(&self, spec: &CommandSpec) -> Vec<String> {

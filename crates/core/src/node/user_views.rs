@@ -93,6 +93,12 @@ impl<'a> CoreView<'a> {
         queue.options_of(queue.find(job)?)
     }
 
+    /// The parameters of a job, by id or key.
+    pub fn params_of_ref(self, job: &JobRef) -> Option<mutirao_wire::Json> {
+        let queue = &self.node().queue;
+        queue.params_of(queue.find(job)?)
+    }
+
     /// Whether this job would exceed the user's quota: their unfinished jobs already use as much capacity as remains
     /// free.
     pub fn is_at_job_quota(self, user: &str, submit: &Submit, options: &JobOptions) -> bool {

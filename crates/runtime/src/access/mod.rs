@@ -5,6 +5,7 @@
 //! `handshake` authenticates connections between nodes, `neighbours` those with other clusters, and `revoke` stores and
 //! spreads revocations. `users` isolates users from each other, and `batch_names` separates the batches of a lab's
 //! users. `own_workers` binds a worker token to its machine. `renewal` tracks credentials that change or expire.
+//! `variables` keeps the values of a job's variables for its owner.
 //!
 //! A *line connection* speaks the node's own protocol of JSON lines, as opposed to HTTP. A `slot` argument is an index
 //! into the connection table.
@@ -16,6 +17,7 @@ mod own_workers;
 mod renewal;
 mod revoke;
 mod users;
+mod variables;
 
 use std::io;
 use std::net::IpAddr;
@@ -447,6 +449,7 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
         }
         Body::Retry(retry) => {
             job(&retry.job)?;
+            variables::check_retry(rights, retry, node)?;
             // New input files could replace the job's program, which would then read the dependencies' outputs with the
             // original submitter's rights. So the caller needs the same rights.
             let after = node.options_of(&retry.job).and_then(|options| options.after.as_ref());
@@ -468,7 +471,7 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
     }
 }
 
-/// Removes the results and parameters of the methods that these rights do not allow.
+/// Removes the results and parameters of the methods that these rights do not allow, and others' variables.
 pub(super) fn hide_results(page: &mut Body, rights: &Rights) {
     let is_hidden = |job: &JobView| {
         let names = job.service.as_ref().zip(job.method.as_ref());
@@ -485,6 +488,7 @@ pub(super) fn hide_results(page: &mut Body, rights: &Rights) {
                 job.key = None;
                 job.exit = None;
             }
+            page.jobs.iter_mut().for_each(|job| variables::hide_values(job, rights));
         }
         Body::BatchesAnswer(_) | Body::TimelineAnswer(_) => {}
         work_request!() | cluster_request!() | node_message!() | plain_answer!() => {}

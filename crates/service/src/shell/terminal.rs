@@ -94,8 +94,7 @@ impl PreparedCommand {
         if !missing.is_empty() {
             let inherit = if missing.iter().all(|name| is_inherited(name)) { "--inherit-env, or " } else { "" };
             let detail = format!(
-                "the worker does not have ${}, which your terminal exports; add {inherit}--env {} if others may see \
-                 the value",
+                "the worker does not have ${}, which your terminal exports; add {inherit}--env {}",
                 missing.join(", $"),
                 missing.join(" --env ")
             );

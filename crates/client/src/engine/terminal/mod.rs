@@ -3,12 +3,10 @@
 //! ```text
 //!   survey      finds what a command uses from the terminal's environment, so that its worker can compare
 //!   inherited   selects and uploads the variables of `--inherit-env`
-//!   secrets     warns of credentials in `--env`, which other users can read
 //!   warnings    turns the differences that workers report into one warning each
 //! ```
 
 mod inherited;
-mod secrets;
 mod survey;
 mod warnings;
 
@@ -16,7 +14,6 @@ use std::path::{Path, PathBuf};
 
 pub use inherited::InheritedEnv;
 use mutirao_wire::terminal::InheritedVariables;
-pub(super) use secrets::ExposedSecrets;
 pub use survey::TerminalSurvey;
 pub(super) use survey::first_program;
 pub use warnings::{TerminalWarnings, gpu_remarks};

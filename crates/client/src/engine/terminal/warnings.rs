@@ -114,7 +114,7 @@ fn has_setting(home: &Path, path: &str) -> bool {
 fn describe_differences(found: &TerminalDifferences) -> Vec<String> {
     let advice = |name: &str| {
         let inherit = if is_inherited(name) { "--inherit-env, or " } else { "" };
-        format!("add {inherit}--env {name} if others may see the value")
+        format!("add {inherit}--env {name}")
     };
     let mut clauses = Vec::from_iter(found.optional.iter().map(|name| match exported_function_name(name) {
         Some(function) => format!("does not have your shell function `{function}`; add --inherit-env"),

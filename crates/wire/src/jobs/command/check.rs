@@ -110,7 +110,12 @@ fn check_variable(name: &str, value: &Value) -> Result<(), String> {
     if is_name && value.as_str().is_some_and(|text| !text.contains('\0')) {
         return Ok(());
     }
-    Err(format!("PARAMS `env` has {name:?} = {value}; expected a variable name without `=`, and a string value"))
+    // Other users can read the error, so it has no part of the value.
+    let name = name.split_once('=').map_or(name.to_owned(), |(name, _)| format!("{name}=..."));
+    Err(format!(
+        "PARAMS `env` has {name:?} with {}; expected a variable name without `=`, and a string without a zero byte",
+        type_name(value)
+    ))
 }
 
 /// The type of a JSON value, for error messages.

@@ -36,7 +36,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 pub use summary::{
     CommandSummary, has_space_for_files, may_be_resident, may_have_conda, may_have_datasets, may_have_setup,
-    may_want_origin, with_default_locale, with_locale, with_one_thread, with_terminal, without_terminal,
+    may_want_origin, with_default_locale, with_locale, with_one_thread, with_terminal, without_env_values,
+    without_terminal,
 };
 
 use super::conda::CondaEnvironment;
@@ -259,6 +260,15 @@ impl CommandSpec {
     pub fn set_conda(&mut self, conda: CondaEnvironment) {
         self.remove_source_key("conda");
         self.conda = Some(conda);
+    }
+
+    /// Removes the variables whose values the master has [hidden](without_env_values), and returns their names.
+    pub fn remove_hidden_env(&mut self) -> Vec<String> {
+        let Some(variables) = self.source.get_mut("env").and_then(Value::as_object_mut) else { return Vec::new() };
+        let hidden = self.env.extract_if(.., |name, _| variables.get(name).is_some_and(Value::is_null));
+        let names = Vec::from_iter(hidden.map(|(name, _)| name));
+        variables.retain(|_, value| !value.is_null());
+        names
     }
 
     fn remove_source_key(&mut self, key: &str) {

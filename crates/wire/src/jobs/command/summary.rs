@@ -8,8 +8,8 @@ use std::time::Duration;
 use serde_json::value::RawValue;
 
 use super::legacy;
-use crate::Json;
 use crate::terminal::TerminalSnapshot;
+use crate::{Json, MAX_JSON_BYTES};
 
 /// The members of a [`super::CommandSpec`] that decide where its job may run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -92,7 +92,7 @@ pub fn with_default_locale(params: &Json, locale: &Json) -> Option<Json> {
 
 /// Whether `params` leaves room for the `FileInstructions` that a master adds when it assigns the job.
 pub fn has_space_for_files(params: &Json) -> bool {
-    params.as_str().len() + 4096 <= crate::MAX_JSON_BYTES
+    params.as_str().len() + 4096 <= MAX_JSON_BYTES
 }
 
 const TERMINAL_KEY: &str = ",\"terminal\":";
@@ -111,6 +111,18 @@ pub fn without_terminal(params: &Json) -> Json {
         Json::new([before, after].concat())
     };
     strip().unwrap_or_else(|| params.clone())
+}
+
+/// Returns `params` with `null` for each value of [`super::CommandSpec::env`], or without the variables if that makes
+/// it too long. `None` if there are none.
+pub fn without_env_values(params: &Json) -> Option<Json> {
+    let mut members = members_of(params.as_str());
+    let variables = members.remove("env").filter(|variables| variables.get() != "{}")?;
+    let names = BTreeMap::from_iter(members_of(variables.get()).into_keys().map(|name| (name, ())));
+    let fits = |names: &RawValue| params.as_str().len() - variables.get().len() + names.get().len() <= MAX_JSON_BYTES;
+    let names = serde_json::value::to_raw_value(&names).ok().filter(|names| fits(names));
+    members.extend(names.as_deref().map(|names| ("env".to_owned(), names)));
+    Some(serde_json::to_string(&members).ok().and_then(Json::new).unwrap_or_else(Json::null))
 }
 
 /// Adds a default member. It is put first, so that the job's own member of that name takes precedence.

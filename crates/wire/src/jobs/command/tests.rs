@@ -54,8 +54,8 @@ fn the_error_names_the_invalid_member() {
         (json!({"command": [""]}), "`command` is a list"),
         (json!({"command": ["ls", 1]}), "`command` is a list"),
         (json!({"line": ["ls"]}), "`line` is a list"),
-        (json!({"line": "ls", "env": {"A=B": "c"}}), "`env` has \"A=B\""),
-        (json!({"line": "ls", "env": {"A": 1}}), "`env` has \"A\" = 1"),
+        (json!({"line": "ls", "env": {"A=B": "c"}}), "`env` has \"A=...\""),
+        (json!({"line": "ls", "env": {"A": 1}}), "`env` has \"A\" with a number;"),
         (json!({"line": "ls", "env": []}), "`env` is a list"),
         (json!({"line": "ls", "dir": true}), "`dir` is true or false"),
         (json!({"line": "ls", "stdin": 1}), "`stdin` is a number"),
@@ -159,5 +159,19 @@ proptest! {
             value["env"]["NEW"] = "x".into();
         }
         prop_assert_eq!(spec.to_params(), Json::of(&value));
+    }
+}
+
+#[test]
+fn the_values_of_variables_are_removed_however_they_are_written() {
+    let padding = "x".repeat(crate::MAX_JSON_BYTES - r#"{"env":{"A":""},"z":""}"#.len());
+    for (params, shown) in [
+        (r#"{"line":"x","env":{"A":"secret"},"z":1.50}"#, Some(r#"{"env":{"A":null},"line":"x","z":1.50}"#)),
+        (r#"{"env":{"A":"secret"},"\u0065nv":{"B":["secret"]}}"#, Some(r#"{"env":{"B":null}}"#)),
+        (r#"{"env":["A=secret"]}"#, Some(r#"{"env":{}}"#)),
+        (&format!(r#"{{"env":{{"A":""}},"z":"{padding}"}}"#), Some(&format!(r#"{{"z":"{padding}"}}"#))),
+        (r#"{"line":"env"}"#, None),
+    ] {
+        assert_eq!(without_env_values(&Json::new(params).unwrap()).as_ref().map(Json::as_str), shown);
     }
 }
