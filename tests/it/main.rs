@@ -42,6 +42,7 @@ mod lab_circles;
 mod lab_members;
 mod lab_people;
 mod lab_recovery;
+mod lab_revocation;
 mod lab_ssh;
 mod lab_trust;
 mod lab_users;

@@ -8,6 +8,9 @@ use mutirao_wire::{ErrorAnswer, Token};
 use super::token::expired_message;
 use super::{AnyClaims, Revocations, Rights, Secret, unauthorized};
 
+/// The reason for refusing a revoked token.
+pub const REVOKED_TOKEN: &str = "the token was revoked";
+
 /// The state with which a node authenticates itself and others.
 pub struct TokenAuthority {
     pub secret: Option<Secret>,
@@ -40,12 +43,17 @@ impl TokenAuthority {
         self.recheck(&rights, now).map(|()| rights)
     }
 
+    /// Whether the token is revoked, whatever else may be wrong with it.
+    pub fn is_revoked(&self, token: &Token) -> bool {
+        AnyClaims::inspect(token).is_ok_and(|claims| self.revoked.contains(claims.common()))
+    }
+
     /// Checks that previously granted rights are still valid.
     pub fn recheck(&self, rights: &Rights, now: u64) -> Result<(), ErrorAnswer> {
         let is_retired = |signer| self.secret.as_ref().is_some_and(|secret| !secret.accepts(signer));
         match rights.any_claims() {
             Some(claims) if claims.expires <= now => Err(unauthorized(expired_message(claims.expires))),
-            Some(claims) if self.revoked.contains(claims) => Err(unauthorized("the token was revoked")),
+            Some(claims) if self.revoked.contains(claims) => Err(unauthorized(REVOKED_TOKEN)),
             Some(claims) if claims.signer.is_some_and(is_retired) => {
                 Err(unauthorized("the token was signed with a secret that has been replaced; get a new token"))
             }

@@ -30,7 +30,7 @@ mod ticket;
 mod token;
 mod user;
 
-pub use authority::TokenAuthority;
+pub use authority::{REVOKED_TOKEN, TokenAuthority};
 pub use challenge::{Challenge, ProofSide};
 pub use challenge::{is_marked, marked_nonce, unsigned};
 use mutirao_wire::{ErrorAnswer, ErrorCode};

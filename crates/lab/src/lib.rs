@@ -8,6 +8,7 @@
 //!   home        the directory that holds a machine's lab state;  watch: decides when to reread it
 //!   roster      the member list;  invitation: the invitation format, and the open invitations
 //!   admission   handles POST /lab;  profile: sends that request;  renewal: stores the credentials received
+//!   names       the names of new members
 //!   routes      masters that change address;  clones: cloned disks;  neighbours: one pairing per two labs
 //!   keys        the secret and the CA;  certificates: creates the CA and the certificates that it signs
 //!   contacts    when each member was last seen, and its version

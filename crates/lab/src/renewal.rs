@@ -33,6 +33,9 @@ pub const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the previous secret stays valid after a rotation, so that members can switch without losing connections.
 const SECRET_OVERLAP: Duration = Duration::from_secs(30);
 
+/// How long an unreachable neighbour is told that the pairing has ended. By then, it has given up this lab's jobs anyway.
+const LEAVE_PATIENCE: Duration = Duration::from_secs(30 * 60);
+
 /// The validity period of a master's certificate. Safari rejects much longer periods.
 const CERTIFICATE_DAYS: u32 = 730;
 
@@ -246,10 +249,10 @@ pub fn renew_neighbours(home: &LabHome) -> LabResult<()> {
     for (fingerprint, inviter) in home.load::<LabRoster>()?.without_circles().inviters {
         let theirs = home.neighbour_dir(&fingerprint);
         let Some(first) = inviter.profile else {
-            // This lab has ended the pairing, so tell the neighbour. Ignore a failure: the neighbour would merely keep
-            // listing this lab.
-            let _: LabResult<()> = leave(&theirs, MemberRole::Neighbour);
-            let _: std::io::Result<()> = fs::remove_dir_all(&theirs.0);
+            // This lab has ended the pairing, so tell the neighbour, which then stops this lab's jobs.
+            if leave(&theirs, MemberRole::Neighbour).is_ok() || theirs.age("answered") > LEAVE_PATIENCE {
+                let _: std::io::Result<()> = fs::remove_dir_all(&theirs.0);
+            }
             continue;
         };
         if theirs.load::<MemberProfile>()?.key != first.key {

@@ -103,6 +103,10 @@ impl Executor {
         offer.name
     }
 
+    pub(super) fn end_idle_processes(&self) {
+        self.services.values().for_each(|own| own.service.end_idle_processes());
+    }
+
     /// Starts a run and returns immediately. The outcome is sent to the [`Report`]; for a cheap method or a result in
     /// memory this happens before the function returns. The time limit includes waiting for a thread or a program.
     pub fn run(&self, run: Run) {

@@ -63,6 +63,10 @@ pub trait Services: Send {
     #[doc(hidden)]
     fn raise_limits(&self, _run: RunId, _timeout: Duration, _memory: Option<u64>) {}
 
+    /// Ends the processes that are waiting for a job. Never blocks.
+    #[doc(hidden)]
+    fn end_idle_processes(&self) {}
+
     /// Replaces the `shell` service for future commands. Returns the `shell.run` runs already in progress.
     #[doc(hidden)]
     fn replace_shell(&mut self, _shell: Box<dyn Service>) -> Vec<RunId> {
@@ -143,6 +147,10 @@ impl Services for Executor {
 
     fn raise_limits(&self, run: RunId, timeout: Duration, memory: Option<u64>) {
         self.runs.raise_limits(run, timeout, memory);
+    }
+
+    fn end_idle_processes(&self) {
+        Executor::end_idle_processes(self);
     }
 
     fn replace_shell(&mut self, shell: Box<dyn Service>) -> Vec<RunId> {

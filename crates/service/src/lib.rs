@@ -118,6 +118,10 @@ pub trait Service: Send + Sync + 'static {
     #[doc(hidden)]
     fn send_ahead(&self, _context: &Context) {}
 
+    /// Ends the processes that are waiting for a job. Never blocks.
+    #[doc(hidden)]
+    fn end_idle_processes(&self) {}
+
     /// The capability names that a worker advertises because it has this service.
     #[doc(hidden)]
     fn capabilities(&self) -> Vec<String> {

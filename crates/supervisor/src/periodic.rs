@@ -82,11 +82,12 @@ fn renew(home: &LabHome) -> LabResult<()> {
     }
     match renewal::renew(home, machine.role, &request) {
         Ok(()) => clones::rejoin_if_clone(home, &mut home.load()?),
-        // This master's membership was revoked, so shut it down. Otherwise it would rejoin the group for as long as the
-        // other masters still accept its old secret.
+        // This master's membership was revoked, so shut it down, with its worker's jobs. Otherwise it would rejoin
+        // the group for as long as the other masters still accept its old secret.
         Err(error @ CredentialError::Revoked) if machine.role == MemberRole::Master => {
             log(home, &error.to_string());
-            home.save(&MachineConfig { is_up: false, ..machine })
+            home.save(&MachineConfig { is_up: false, ..machine })?;
+            Ok(crate::waiting::skip_drain(home)?)
         }
         outcome => Ok(outcome.map_err(|error| format!("cannot renew the credentials: {error}"))?),
     }

@@ -98,7 +98,7 @@ words! {
         NeverCopied = "NEVER_COPIED",
         /// The file set already has plain files (transferred by name, not by hash), and keeps them in that form.
         HasPlainInputs = "HAS_PLAIN_INPUTS",
-        /// The lab has revoked this machine's membership.
+        /// This machine's membership of a lab, or its token, is revoked.
         Revoked = "REVOKED",
 
         /// The program of an app instance cannot be started.

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use mutirao_state_machine::{Output, RunId, StateMachine};
+use mutirao_state_machine::{LogLevel, Output, RunId, StateMachine};
 use mutirao_wire::Attempt;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::WorkerResources;
@@ -94,6 +94,16 @@ impl WorkerMachine {
     pub fn shorten_grace(&mut self, now: Time) {
         self.grace = self.grace.min(SHORT_GRACE);
         self.draining = self.draining.map(|until| until.min(now + self.grace));
+        self.tick(now);
+    }
+
+    /// Stops all jobs and discards their results, which no master would accept. The worker keeps trying to connect,
+    /// because it may get a new token.
+    pub fn on_revoked(&mut self, now: Time) {
+        if self.jobs.holds_attempts() {
+            self.out.log(LogLevel::Warn, "this worker's token was revoked, so it stops its jobs".to_owned());
+        }
+        self.stop_all();
         self.tick(now);
     }
 

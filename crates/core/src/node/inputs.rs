@@ -125,6 +125,21 @@ impl Node {
         self.settle(now);
     }
 
+    /// Stops all that this worker does for its cluster. A worker that has a session with a master continues, so that no
+    /// other node can stop its jobs by claiming a revocation.
+    pub(super) fn on_own_token_revoked(&mut self, now: Time) {
+        self.run_input(now, |node, now| {
+            let Some(worker) = &mut node.worker else { return };
+            if node.own.stopped || worker.native_link().is_some() {
+                return;
+            }
+            worker.on_revoked(now);
+            if let Some(runner) = &mut node.instance_runner {
+                runner.stop_all("the worker's token was revoked", now);
+            }
+        });
+    }
+
     /// The state of the course protocol (generation 2026/2), if it must be persisted now. Call
     /// [`Node::on_course_state_stored`] afterwards.
     pub(super) fn poll_course_state(&mut self) -> Option<CourseState> {

@@ -73,6 +73,10 @@ pub enum CoreInput {
     Revoked(LinkId),
     /// The access of the neighbour with this name has been revoked.
     NeighbourRevoked(String),
+    /// The neighbour at this address has revoked this master's token.
+    RevokedByNeighbour(Box<mutirao_wire::Address>),
+    /// A master has refused this worker's token as revoked, and there is no other token.
+    OwnTokenRevoked,
     /// An event from the app instance process with this number.
     Process(u64, ProcessEvent),
     /// The output of a job's command so far.
@@ -301,6 +305,10 @@ impl Core {
             CoreInput::NeighbourRevoked(name) => {
                 self.node.slots.iter_mut().for_each(|slots| slots.revoke_neighbour(&name, now))
             }
+            CoreInput::RevokedByNeighbour(address) => {
+                self.node.slots.iter_mut().for_each(|slots| slots.revoke_address(&address, now))
+            }
+            CoreInput::OwnTokenRevoked => self.node.on_own_token_revoked(now),
             CoreInput::Progress(progress) => self.node.with_worker(now, |worker, _| worker.progress(progress)),
             CoreInput::ReleaseSlots(run) => self.node.with_worker(now, |worker, now| worker.release_slots(run, now)),
             CoreInput::FailureCause(run, cause) => {

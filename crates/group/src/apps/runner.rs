@@ -466,6 +466,13 @@ impl InstanceRunner {
         self.set_state(fence, Backoff, &text, now);
     }
 
+    /// Stops every instance, even those that keep running without a lease.
+    pub fn stop_all(&mut self, why: &str, now: Time) {
+        for fence in Vec::from_iter(self.instances.keys().copied()) {
+            self.stop_instance(fence, why, now);
+        }
+    }
+
     fn stop_instance(&mut self, fence: u64, why: &str, now: Time) {
         if let Some(instance) = self.instances.get(&fence).filter(|instance| !instance.is_terminating()) {
             self.set_state(fence, if instance.process.is_some() { Stopping } else { Stopped }, why, now);
@@ -547,9 +554,7 @@ impl StateMachine for InstanceRunner {
             self.send_report(now);
         }
         if self.gives_up_at.take_if(|at| *at <= now).is_some() {
-            for fence in Vec::from_iter(self.instances.keys().copied()) {
-                self.stop_instance(fence, "the worker is stopping", now);
-            }
+            self.stop_all("the worker is stopping", now);
         }
         if self.waits_until.take_if(|until| *until <= now).is_some() {
             self.out.notice(());

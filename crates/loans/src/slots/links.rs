@@ -195,6 +195,11 @@ impl SlotLinks {
         }
     }
 
+    pub(super) fn neighbour_name(&self, address: &Address) -> Option<String> {
+        let grant_on = |side| self.targets.get(&(side, address.clone()))?.grant.as_ref();
+        LoanSide::ALL.into_iter().find_map(grant_on).map(|grant| grant.name.clone())
+    }
+
     /// Stops connecting to an address. Returns its links, which the caller must close.
     pub(super) fn remove_target(&mut self, address: &Address) -> Vec<LinkId> {
         LoanSide::ALL.into_iter().filter_map(|side| self.targets.remove(&(side, address.clone()))?.link).collect()

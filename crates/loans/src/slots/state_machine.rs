@@ -89,6 +89,13 @@ impl SlotLoans {
         }
     }
 
+    /// Like `revoke_neighbour`, for the neighbour that this master connects to at this address.
+    pub fn revoke_address(&mut self, address: &mutirao_wire::Address, now: Time) {
+        if let Some(name) = self.links.neighbour_name(address) {
+            self.revoke_neighbour(&name, now);
+        }
+    }
+
     pub fn policy(&self) -> &SlotPolicy {
         &self.policy
     }

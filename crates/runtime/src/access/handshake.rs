@@ -19,6 +19,7 @@ use mutirao_auth::{Challenge, ProofSide, Rights, SecretKey, unauthorized};
 use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
 use mutirao_transport::stream::TransportStream;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Auth, AuthProof, Body, Decoded, ErrorAnswer, ErrorCode, Message, quote};
@@ -182,6 +183,7 @@ impl AccessGate<'_> {
 
     /// Handles the handshake messages of an outbound connection.
     pub(crate) fn continue_handshake(&mut self, slot: usize, decoded: &Decoded) -> HandshakeStep {
+        self.check_for_own_revocation(slot, decoded);
         let neighbour = self.outbound_neighbour(slot);
         let open =
             self.sockets.connections.get(slot).filter(|it| it.link.is_outbound() && it.phase == ConnectionPhase::Open);
@@ -192,7 +194,7 @@ impl AccessGate<'_> {
         if message.and_then(|it| it.id.as_ref()).is_some_and(|id| id.as_str() == REPORT_ID) {
             return HandshakeStep::Consumed;
         }
-        let body = message.map(|message| &message.body);
+        let body = message.map(|message| message.body.bare());
         match (&access.handshake, body) {
             (AuthHandshake::Optional, Some(Body::HeartbeatAnswer(answer))) if answer.presence.is_some() => {
                 self.challenge(slot, None);
@@ -281,6 +283,10 @@ impl AccessGate<'_> {
             |secret: &SecretKey| claims.map_or_else(|| secret.node_key(), |claims| secret.append_signature(claims));
         let secret = accepted[1..].iter().find(|it| auth::is_marked(&key_of(it), their_nonce)).unwrap_or(&accepted[0]);
         let key = key_of(secret);
+        if claims.is_some() && authority.is_revoked(&key) {
+            let error = ErrorAnswer::new("AUTH", ErrorCode::Unauthorized, auth::REVOKED_TOKEN);
+            return Ok(Some(Body::Error(Box::new(error)).with_cause(Cause::Revoked)));
+        }
         let (rights, secret) = match claims {
             Some(_) => (authority.check(&key, wall_clock().as_secs())?, None),
             None => (Rights::All, Some(secret.fingerprint)),

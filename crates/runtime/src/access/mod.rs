@@ -60,6 +60,8 @@ pub(super) struct AccessControl {
     allow_open: Vec<IpNet>,
     /// The token that a worker uses if it does not have the cluster secret.
     token: Option<TokenFile>,
+    /// A token of this worker that a master has refused as revoked, and when to act on that.
+    revoked_token: Option<(mutirao_wire::Token, mutirao_wire::time::Time)>,
     neighbours: Vec<NeighbourLogin>,
     pub(super) batch_names: batch_names::LabBatchNames,
     callers: renewal::CallerCredentials,
@@ -125,6 +127,7 @@ impl AccessControl {
             certificates,
             allow_open,
             token,
+            revoked_token: None,
             neighbours: logins,
             batch_names: batch_names::LabBatchNames::default(),
             callers: renewal::CallerCredentials::default(),

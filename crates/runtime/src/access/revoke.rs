@@ -5,19 +5,29 @@
 //!
 //! Two clusters may share a secret. A master therefore neither sends nor applies revocations on an outbound connection
 //! until its core treats the peer as a member of the cluster.
+//!
+//! The holder of a revoked token learns of it when its next challenge is refused. Unlike an outage or an expiry, that
+//! ends the work that it does for the cluster.
 
 use std::mem::{replace, take};
+use std::time::Duration;
 
 use mutirao_auth::Rights;
+use mutirao_core::CoreInput;
 use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
 use mutirao_store::{DataDir, revocations};
+use mutirao_transport::TokenFile;
+use mutirao_wire::cause::{Cause, ExtraKeys};
 use mutirao_wire::gossip::Request;
-use mutirao_wire::{Auth, Body, ErrorAnswer, ErrorCode, Message, Role};
+use mutirao_wire::{Auth, Body, Decoded, ErrorAnswer, ErrorCode, Message, Role};
 
-use super::ReplyTarget;
+use super::{AuthHandshake, ReplyTarget};
 use crate::LOG;
 use crate::event_loop::subjects::AccessGate;
+
+/// How long a worker waits for a replacement of its revoked token. The new token may be in the file, but not read yet.
+const REPLACEMENT_WAIT: Duration = Duration::from_secs(2);
 
 /// Writes the revocation list. One write runs at a time, and changes made meanwhile share the next one.
 #[derive(Default)]
@@ -85,11 +95,38 @@ impl AccessGate<'_> {
             if is_node {
                 self.writer().send(link, &revoked_message(id, expires));
             } else if self.disconnect_if_invalid(link) && self.access.batch_names.is_lab {
-                self.core.pass_now(mutirao_core::CoreInput::Revoked(link), self.scheduler.now);
+                self.core.pass_now(CoreInput::Revoked(link), self.scheduler.now);
             }
         }
         self.save_revocations(None);
         Ok(())
+    }
+
+    /// Acts on a message that refuses this node's challenge because its token is revoked.
+    pub(super) fn check_for_own_revocation(&mut self, slot: usize, decoded: &Decoded) {
+        let Decoded::Message(Message { body: Body::Explained(explained), .. }) = decoded else { return };
+        if !matches!(&**explained, (Body::Error(_), ExtraKeys::CauseCodes(codes)) if codes.cause() == Cause::Revoked) {
+            return;
+        }
+        let challenged = self.access_of(slot).filter(|it| matches!(it.handshake, AuthHandshake::Challenged(..)));
+        let Some(token) = challenged.and_then(|access| access.credentials.token.clone()) else { return };
+        if let Some(neighbour) = self.outbound_neighbour(slot) {
+            let address = Box::new(self.access.neighbours[neighbour].address.clone());
+            self.core.pass_now(CoreInput::RevokedByNeighbour(address), self.scheduler.now);
+        } else {
+            self.access.revoked_token.get_or_insert((token, self.scheduler.now + REPLACEMENT_WAIT));
+        }
+    }
+
+    /// Tells the core if this worker's token was revoked and has not been replaced in time. Returns whether it was.
+    pub(crate) fn apply_own_revocation(&mut self) -> bool {
+        let now = self.scheduler.now;
+        let Some((revoked, _)) = self.access.revoked_token.take_if(|(_, due)| *due <= now) else { return false };
+        let is_in_use = self.access.token.as_ref().map(TokenFile::token) == Some(revoked);
+        if is_in_use {
+            self.core.pass_now(CoreInput::OwnTokenRevoked, now);
+        }
+        is_in_use
     }
 
     /// Sends the whole revocation list to a node that has just authenticated with the secret.

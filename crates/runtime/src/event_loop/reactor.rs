@@ -263,6 +263,9 @@ impl Reactor {
         }
         self.gate().apply_secret_rotation();
         self.gate().check_expiry();
+        if self.gate().apply_own_revocation() {
+            self.work.services.iter().for_each(|services| services.end_idle_processes());
+        }
         for event in &*events {
             match tokens::source(event.token()) {
                 EventSource::Connection(slot) => self.on_socket_event(slot, event, buffer),

@@ -117,6 +117,10 @@ impl Service for ShellService {
         self.residents.send_ahead(context);
     }
 
+    fn end_idle_processes(&self) {
+        self.residents.evict_all();
+    }
+
     fn capabilities(&self) -> Vec<String> {
         let mut names = crate::pythons::default_python_names(
             self.policy_for("run"),

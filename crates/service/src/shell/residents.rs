@@ -352,6 +352,14 @@ impl ResidentPool {
         }
     }
 
+    /// Ends all idle processes, on another thread if one can be started.
+    pub(super) fn evict_all(&self) {
+        let idle = std::mem::take(&mut locked(&self.0).idle);
+        if !idle.is_empty() {
+            let _: io::Result<_> = thread::Builder::new().spawn(move || drop(idle));
+        }
+    }
+
     fn evict_where(&self, should_end: impl Fn(&ResidentProcess) -> bool) {
         // Drop the processes after releasing the lock, because that is slow.
         let _ended = Vec::from_iter(locked(&self.0).idle.extract_if(.., |process| should_end(process)));

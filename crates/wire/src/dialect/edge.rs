@@ -554,6 +554,9 @@ impl Edge {
             (Body::WorkerStatus(status), false) if !status.ok && status.attempt.is_some() => {
                 CauseCodes::from_line(&text()).map(ExtraKeys::CauseCodes)
             }
+            (Body::Error(error), true) if error.task == "AUTH" => {
+                CauseCodes::from_line(&text()).map(ExtraKeys::CauseCodes)
+            }
             (Body::Cancel(_), false) => CancelledBy::read_json(&text()).map(ExtraKeys::Sender),
             (Body::Result(_), false) => OutputCursor::from_line(&text()).map(ExtraKeys::Cursor),
             _ => None,

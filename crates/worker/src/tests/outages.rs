@@ -21,6 +21,24 @@ fn disconnected_with_a_result(masters: &[u8]) -> WorkerHarness {
     harness
 }
 
+#[test]
+fn a_revoked_worker_stops_its_jobs_and_discards_its_results() {
+    let mut harness = WorkerHarness::new(&[1]);
+    let link = harness.open();
+    harness.deliver(link, welcome("M", Vec::new()));
+    harness.deliver(link, job(attempt_id(1, 1)));
+    let run = harness.started()[0];
+    harness.close(link);
+    assert_eq!(harness.worker.held_attempts().len(), 1, "an outage stops nothing");
+    harness.worker.on_revoked(harness.now);
+    harness.advance(Duration::ZERO);
+    assert!(harness.take().contains(&WorkerEffect::Output(Output::StopRun { run })));
+
+    let mut harness = disconnected_with_a_result(&[1]);
+    harness.worker.on_revoked(harness.now);
+    assert_eq!(harness.worker.held_attempts(), []);
+}
+
 /// Lets every connection attempt time out, as it does when machines are switched off. Returns the times at which the
 /// worker tried host 1 or sent a discovery.
 fn outage(harness: &mut WorkerHarness, length: Duration) -> Vec<Time> {
