@@ -318,15 +318,11 @@ fn a_closed_pipe_fails_a_run_that_has_more_to_save() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn credentials_are_never_sent_and_ignored_secrets_are_named() {
+fn the_programs_own_credentials_are_never_sent() {
     let project = MergeProject::new();
-    project.sh(
-        0,
-        "$0 admin secret secret; $0 admin token --role client --secret-file secret > d/token; echo .env | tee .gitignore .env",
-    );
+    project.sh(0, "$0 admin secret secret; $0 admin token --role client --secret-file secret > d/token");
     let each = "XDG_STATE_HOME=$PWD/d/state $M ::: 'find * -type f > list'";
     let output = project.sh(0, &format!("{each}; {each}"));
-    assert_contains(&output, r#"jobs get ".env""#);
     assert_contains(&output, "mutirao's own credentials are never sent");
     assert_eq!(project.sh(0, "sort list"), "a b d/c list");
 }

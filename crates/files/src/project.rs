@@ -1,5 +1,5 @@
-//! Recognises the entries of a user's directory that are not data: the client's bookkeeping files, package environments
-//! and `.git`. Clients and workers must agree on these.
+//! Recognises the entries of a user's directory that are not data: the client's bookkeeping files, package environments,
+//! caches and `.git`. Clients and workers must agree on these.
 
 use std::path::Path;
 
@@ -25,6 +25,19 @@ pub const ENVIRONMENT_MARKERS: [&str; 2] = ["pyvenv.cfg", "conda-meta"];
 
 /// The names of directories that are managed by package managers.
 const ENVIRONMENTS: [&str; 5] = [".venv", ".pixi", "node_modules", ".tox", ".nox"];
+
+/// Caches that tools write even when they only read or run a project.
+const CACHES: [&str; 6] =
+    ["__pycache__", ".pytest_cache", ".mypy_cache", ".ruff_cache", ".ipynb_checkpoints", ".DS_Store"];
+
+/// The cache files inside `.git`. The other files there count as inputs, because a job may read the current commit.
+const GIT_CACHES: [&str; 2] = ["index", "FETCH_HEAD"];
+
+/// Whether this relative path is a tool's cache, or inside one.
+pub fn is_cache(path: &Path) -> bool {
+    let has = |name: &str| path.iter().any(|part| part == name);
+    CACHES.into_iter().any(has) || (has(".git") && GIT_CACHES.iter().any(|name| path.ends_with(name)))
+}
 
 /// Whether this is the file name of one of the client's partial downloads.
 pub fn is_partial(name: &str) -> bool {

@@ -5,6 +5,7 @@
 
 mod credentials;
 mod exclusions;
+mod git;
 mod hash_cache;
 mod privacy;
 
@@ -13,12 +14,12 @@ use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+pub use credentials::CREDENTIALS_IN_USE;
 use credentials::is_credential;
-pub use credentials::{CREDENTIALS_IN_USE, has_credential_name};
 use exclusions::IgnoreRules;
-pub use exclusions::{Exclusions, IGNORE_FILE, PathPatterns};
+pub use exclusions::{Exclusions, IGNORE_FILE, PathPatterns, is_ignore_file, literal_pattern};
 use hash_cache::HashCache;
-pub use privacy::{Privacy, Withheld};
+pub use privacy::{InputPrivacy, Privacy, PrivateFile, Withheld};
 
 use mutirao_os::{FileStamp, current_entry, current_metadata};
 
@@ -42,8 +43,6 @@ pub struct InputScan {
     pub skipped_credentials: Vec<PathBuf>,
     /// The package environments that were found in a [project](Exclusions::project) and skipped.
     pub skipped_environments: Vec<PathBuf>,
-    /// The topmost paths that are sent although a `.gitignore` lists them.
-    pub git_ignored: Vec<TreePath>,
 }
 
 /// Walks the directory tree of one input.
@@ -188,10 +187,6 @@ impl InputWalker<'_> {
             if !found.is_dir() && !found.is_symlink() {
                 return Ok(());
             }
-        }
-        let is_below_ignored = self.scan.git_ignored.last().is_some_and(|dir| name.is_below(dir));
-        if !is_below_ignored && self.ignore_rules.is_git_ignored(within, found.is_dir()) {
-            self.scan.git_ignored.push(name.clone());
         }
         if !found.is_symlink() {
             return self.add(name, path, within, found, depth + 1);

@@ -129,6 +129,7 @@ impl RetryArgs {
             options: self.options(is_cancelled(job)),
             files: None,
             tree: false,
+            lab_only: false,
         }));
         let mut connection = to.open_at(master);
         let exclusions = self.exclude.exclusions(connection.duplicate(), None, project)?;

@@ -3,6 +3,7 @@
 mod guests;
 mod links;
 mod permissions;
+mod private;
 mod random;
 mod trashes;
 

@@ -71,6 +71,7 @@ pub use stream::{JobSource, NextJob, SUBMIT_TIMEOUT, SubmitSummary};
 use crate::ask::AskError;
 use crate::batches::UpdateReport;
 use crate::connection::ConnectionError;
+use crate::files::private::NoWorkerInLab;
 
 /// Shows an event to the user. It may be called on any thread.
 pub type EventHandler = fn(EngineEvent<'_>);
@@ -183,6 +184,9 @@ pub enum Error {
     /// The user did not agree to update a batch with other users' jobs.
     #[error("not confirmed, so nothing was changed")]
     Declined,
+    /// The jobs have a private file, and only neighbours have workers.
+    #[error(transparent)]
+    NoWorkerInLab(#[from] NoWorkerInLab),
     /// An update cannot reuse this existing job, because the master did not return its record or key.
     #[error("cannot read the existing job {0}; run the command again")]
     KeptJobUnreadable(JobId),
@@ -204,7 +208,7 @@ impl Error {
             Error::MarkOpenFailed(error) => *error,
             Error::Connection(error) | Error::EarlierMasterUnavailable(error) => error.into(),
             Error::Files(error) | Error::OwnInputs(error) => AskError::Files(error),
-            Error::Declined | Error::KeptJobUnreadable(_) | Error::WrittenTwice(..) => {
+            Error::Declined | Error::NoWorkerInLab(_) | Error::KeptJobUnreadable(_) | Error::WrittenTwice(..) => {
                 AskError::Files(io::Error::other(self))
             }
         }

@@ -26,6 +26,7 @@ use crate::connection::Connection;
 use crate::files::amend::CheckpointInheritance;
 use crate::files::compiled::{WorkerPlatforms, restrict};
 use crate::files::inputs::InputFiles;
+use crate::files::private::PrivacyGuard;
 use crate::files::upload::{FileSetHold, SharedInputs};
 
 /// A job as the caller supplies it, before the engine completes and submits it.
@@ -110,6 +111,7 @@ pub struct BatchRun {
     /// The platforms of the master's workers, once a job with compiled inputs has needed them.
     platforms: Option<WorkerPlatforms>,
     has_noted_platform: bool,
+    privacy: PrivacyGuard,
     pub(super) inheritance: Option<Arc<CheckpointInheritance>>,
     /// The file set that holds the inherited variables, once they are uploaded.
     pub(super) variables: Option<(ServiceName, Option<FileSetHold>)>,
@@ -127,6 +129,8 @@ impl BatchPlan {
         self.stores_limit &= self.max_running > Some(0);
         self.required = self.required.max(self.stores_limit.then_some(Capability::BatchControl));
         let mut run = BatchRun::find_batch(self.choose_master()?, self)?;
+        // A refusal must come before the upload.
+        run.keep_private(&mut run.plan.options.clone(), None)?;
         run.confirm_update()?;
         run.warn_of_earlier_jobs();
         run.upload_shared_inputs()?;
@@ -145,6 +149,7 @@ impl BatchPlan {
         run.fetch_earlier_jobs()?;
         for draft in drafts {
             let mut draft = draft?;
+            run.keep_private(&mut draft.options, draft.files.as_ref())?;
             let spec = draft.spec();
             run.compare(&mut draft, &spec);
         }
@@ -212,6 +217,7 @@ impl BatchRun {
             variables: None,
             platforms: None,
             has_noted_platform: false,
+            privacy: PrivacyGuard::default(),
             inheritance: None,
             supports_batch: has_records,
         })
@@ -344,6 +350,8 @@ impl BatchRun {
     /// Compares the next job with the existing ones, and then adds the settings that are not part of its identity.
     /// Returns the existing job to keep instead, if any.
     pub(super) fn admit(&mut self, draft: &mut JobDraft) -> Result<Option<JobId>, Error> {
+        // This comes first, so that an update also takes back the permission of a waiting job that it keeps.
+        self.keep_private(&mut draft.options, draft.files.as_ref())?;
         let spec = draft.spec();
         if let Some(kept) = self.compare(draft, &spec) {
             return Ok(Some(kept));
@@ -352,6 +360,16 @@ impl BatchRun {
         self.add_terminal(draft, &spec)?;
         self.add_platform(draft, &spec);
         self.inherit_checkpoint(draft)
+    }
+
+    /// Keeps a job from neighbours if the shared inputs or its `own` have a private file.
+    pub(super) fn keep_private(&mut self, options: &mut JobOptions, own: Option<&InputFiles>) -> Result<(), Error> {
+        if !options.lab_only && !options.local {
+            let shared = self.sharing.as_ref().map(|(sharing, _)| &sharing.shared).or(self.plan.shared.as_ref());
+            let tell = |text: &str| (self.plan.show)(EngineEvent::Explanation(&format!("note: {text}")));
+            options.lab_only = self.privacy.keeps_in_lab(shared.into_iter().chain(own), &self.master, tell)?;
+        }
+        Ok(())
     }
 
     /// Adds the platform of the job's compiled inputs to its needs.

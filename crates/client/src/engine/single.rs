@@ -22,6 +22,7 @@ impl BatchPlan {
         }
         self.total = Some(1);
         let mut run = BatchRun::find_batch(master, self)?;
+        run.keep_private(&mut draft.options, draft.files.as_ref())?;
         run.confirm_update()?;
         if run.plan.is_update() {
             run.mark_open()?;

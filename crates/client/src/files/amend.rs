@@ -11,6 +11,7 @@ use mutirao_files::{Object, listing};
 use mutirao_wire::{JobId, JobOptions, JobRecord, JobStatus, RetryRequest, ServiceName, quote};
 
 use super::inputs::{Exclusions, InputFiles, InputNaming, name_of};
+use super::private::PrivacyGuard;
 use super::upload::{FileSetHold, SharedInputs};
 use super::{has_only_plain_files, note, open_link, transfer_error};
 use crate::connection::Connection;
@@ -32,6 +33,10 @@ pub fn amend<'a>(
     }
     let inputs = InputFiles::find(paths, InputNaming::AsTyped, exclusions)?;
     let paths = names_in(&inputs, paths)?;
+    let jobs = Vec::from_iter(jobs);
+    let may_leave = jobs.iter().any(|(job, _)| !job.options.lab_only && !job.options.local);
+    let lab_only =
+        may_leave && PrivacyGuard::default().keeps_in_lab([&inputs], master, note).map_err(io::Error::other)?;
     let mut uploaded = JobOptions::default();
     let (sent, hold) = SharedInputs::begin(inputs, &nonce(), master, &mut uploaded)?;
     let from = uploaded.files.expect("an upload names its set").to_string();
@@ -53,6 +58,7 @@ pub fn amend<'a>(
             io::Error::other("cannot change the job's inputs, because the master sent an invalid response")
         })?);
         retry.tree = job.options.tree || uploaded.tree;
+        retry.lab_only = lab_only;
         added.extend(answer.added);
         if matches!(job.view.status, JobStatus::Nok | JobStatus::Buried) || retry.options.cancelled {
             retried.push(job);

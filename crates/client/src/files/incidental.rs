@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use mutirao_files::project::outermost;
+use mutirao_files::project::{is_cache, outermost};
 use mutirao_files::{Object, Tree, TreeNode, TreePath};
 use mutirao_wire::Json;
 use mutirao_wire::command::CommandSpec;
@@ -17,13 +17,6 @@ use super::inputs::{Exclusions, InputFiles};
 use super::saved::SavedOutputs;
 use crate::project::Project;
 use crate::user_files::canonical;
-
-/// Caches that tools write even when they only read or run a project.
-const CACHES: [&str; 6] =
-    ["__pycache__", ".pytest_cache", ".mypy_cache", ".ruff_cache", ".ipynb_checkpoints", ".DS_Store"];
-
-/// The cache files inside `.git`. The other files there count as inputs, because a job may read the current commit.
-const GIT_CACHES: [&str; 2] = ["index", "FETCH_HEAD"];
 
 /// Files that are not treated as inputs unless a command names them, each with its canonical path.
 #[derive(Default)]
@@ -136,11 +129,6 @@ impl IncidentalFiles {
         }
         names.iter().filter_map(|name| Some((name.clone(), self.0.get(name)?.clone()))).collect()
     }
-}
-
-pub(super) fn is_cache(path: &Path) -> bool {
-    let has = |name: &str| path.iter().any(|part| part == name);
-    CACHES.into_iter().any(has) || (has(".git") && GIT_CACHES.iter().any(|name| path.ends_with(name)))
 }
 
 /// The relative paths that the strings in the parameters may refer to. `with_overwritten` includes the targets of `>`.

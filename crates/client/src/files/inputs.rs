@@ -1,7 +1,6 @@
 //! Finds the input files and directories of jobs, and assigns each the path under which a job sees it. Anything that
 //! cannot be sent causes an error before the upload starts.
 
-use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek};
@@ -10,20 +9,16 @@ use std::sync::{Once, OnceLock};
 
 use mutirao_files::local::{ObjectOrigin, hash_file, with_path};
 pub use mutirao_files::scan::Exclusions;
-use mutirao_files::scan::{IGNORE_FILE, InputScan, has_credential_name};
+use mutirao_files::scan::{InputScan, PrivateFile};
 use mutirao_files::{Object, TreeNode, TreePath, listing};
 use mutirao_os::{FileStamp, state_directory};
 use mutirao_wire::InvalidInput;
 use mutirao_wire::files::{MAX_FILES, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_file_name, is_reserved};
-use mutirao_wire::shell::shell_word;
-use mutirao_wire::text::{TextDecoder, bytes_text, printable, to_utf8};
+use mutirao_wire::text::{TextDecoder, to_utf8};
 
 use super::compiled::CompiledInput;
 use super::{bundle, format_paths, is_dash, note};
 use crate::user_files::links;
-
-/// The user is warned about a Git-ignored input of at least this size.
-const LARGE_IGNORED_BYTES: u64 = 10_000_000;
 
 /// Where a job finds an input with a nested relative path, such as `data/a.csv`.
 #[derive(Clone, Copy, PartialEq)]
@@ -43,10 +38,14 @@ pub struct InputFiles {
     pub(super) root: Option<Object>,
     /// The files and directories that the user named, with their local paths.
     pub(super) named: HashMap<TreePath, PathBuf>,
+    /// The directory at which the relative paths that the user named start. Empty for the current one.
+    pub(super) base: PathBuf,
     /// The digest that these inputs had before `--output .` merged the jobs' own changes into them.
     pub(super) original_digest: Option<String>,
     /// The cached result of [`InputFiles::compiled`].
     pub(super) compiled: OnceLock<Vec<CompiledInput>>,
+    /// The cached result of [`InputFiles::private_files`].
+    pub(super) private: OnceLock<Vec<PrivateFile>>,
     /// Whether the job can do without the files' executable bits, and so may run on a worker of version 0.1, which
     /// drops them.
     pub is_mode_optional: bool,
@@ -105,7 +104,7 @@ impl InputFiles {
         // Drop the marker file that makes `params.json` replace the job's parameters. It may be left over in the output
         // directory of a job from an earlier release.
         scan.tree.remove(&name(PARAMS_MARK));
-        Ok(InputFiles { scan, named, ..InputFiles::default() })
+        Ok(InputFiles { scan, named, base: base.to_owned(), ..InputFiles::default() })
     }
 
     /// Like [`InputFiles::find`], for `each` and `--file`. It rejects `-`, because the jobs themselves may be read from
@@ -131,7 +130,7 @@ impl InputFiles {
 
     /// Moves all inputs except a software bundle into the directory `dir`, for an upload.
     pub(crate) fn moved_into(mut self, dir: &TreePath) -> io::Result<InputFiles> {
-        self.warn_about_unexpected_files();
+        self.note_skipped_credentials();
         let former = std::mem::take(&mut self.scan.tree);
         self.scan.tree.insert(dir.clone(), TreeNode::DIRECTORY)?;
         for (name, node) in former.iter() {
@@ -221,40 +220,12 @@ impl InputFiles {
         tree.digest()
     }
 
-    /// Warns once about credentials that are excluded, and about files that are sent although Git ignores them.
-    pub(super) fn warn_about_unexpected_files(&self) {
-        static SHOWN: [Once; 2] = [const { Once::new() }; 2];
-        let InputScan { tree, skipped_credentials, git_ignored, added_separately, .. } = &self.scan;
-        if !skipped_credentials.is_empty() {
-            SHOWN[0].call_once(|| {
-                note(&format!(
-                    "mutirao's own credentials are never sent, so jobs do not get {}",
-                    format_paths(skipped_credentials)
-                ))
-            });
-        }
-        let mut surprises = Vec::new();
-        for top in git_ignored.iter().filter(|top| !added_separately.iter().any(|it| *top == it || top.is_below(it))) {
-            let entries = || tree.get(top).map(|node| (top, node)).into_iter().chain(tree.descendants(top));
-            let size = |(_, node): (_, &TreeNode)| if let TreeNode::File(file) = node { file.content.size } else { 0 };
-            let bytes: u64 = entries().map(size).sum();
-            if bytes >= LARGE_IGNORED_BYTES || entries().any(|(name, node)| !node.is_directory() && looks_secret(name))
-            {
-                surprises.push((top, bytes));
-            }
-        }
-        // List the small files first, which are the possible secrets, because only the first few names are shown.
-        surprises.sort_by_key(|(_, bytes)| (*bytes >= LARGE_IGNORED_BYTES, Reverse(*bytes)));
-        if let Some((first, _)) = surprises.first() {
-            let names = format_paths(surprises.iter().map(|(name, _)| name.to_string()));
-            let size = bytes_text(surprises.iter().map(|(_, bytes)| bytes).sum());
-            let pattern = shell_word(&printable(&first.to_string()));
-            SHOWN[1].call_once(|| {
-                note(&format!(
-                    "jobs get {names} ({size}), although .gitignore lists them. To leave one out, add `--exclude \
-                     {pattern}`, or list it in {IGNORE_FILE}"
-                ))
-            });
+    /// Tells the user once about credentials that are excluded.
+    pub(super) fn note_skipped_credentials(&self) {
+        static SHOWN: Once = Once::new();
+        if !self.scan.skipped_credentials.is_empty() {
+            let paths = format_paths(&self.scan.skipped_credentials);
+            SHOWN.call_once(|| note(&format!("mutirao's own credentials are never sent, so jobs do not get {paths}")));
         }
     }
 
@@ -318,10 +289,4 @@ pub(crate) fn name_of(typed: &Path, path: &Path, naming: InputNaming) -> io::Res
     let real = || last(&fs::canonicalize(path).ok()?);
     let name = typed.or_else(|| last(path)).or_else(real);
     name.ok_or_else(|| with_path(path)(io::Error::other("expected a path that ends in a file or directory name")))
-}
-
-/// Whether files with this name usually have passwords or keys. A `.pem` file may also be a mere certificate.
-fn looks_secret(name: &TreePath) -> bool {
-    let last = PathBuf::from(name.last().to_string());
-    has_credential_name(&last) || last.extension().is_some_and(|extension| extension == "pem")
 }

@@ -10,6 +10,7 @@
 //!   edits     tracks in-place edits, so that repeating a command does not apply them twice
 //!   datasets  large inputs that jobs only read
 //!   compiled  the platform that compiled inputs need
+//!   private   keeps jobs whose inputs have private files in the lab
 //!   bundle    the conda environment of jobs
 //!   amend     newer inputs for jobs that are retried
 //!   live      the files of a job that may still be running
@@ -32,6 +33,7 @@ pub mod merge;
 mod modes;
 pub mod outputs;
 pub mod pending;
+pub mod private;
 pub mod provenance;
 pub mod reproduce;
 pub mod saved;

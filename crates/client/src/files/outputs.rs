@@ -14,7 +14,8 @@ use mutirao_files::attached::{self, OutputsSummary};
 pub use mutirao_files::link::LinkPool;
 use mutirao_files::link::{LinkRequest, ObjectSink, TransferPeer, disconnect_error};
 use mutirao_files::local::{LocalObjects, ObjectOrigin, supports_symlinks, with_path};
-use mutirao_files::project::{is_in_git, outermost};
+use mutirao_files::project::{CONFLICTS_DIR, is_cache, is_in_git, outermost};
+use mutirao_files::scan::is_ignore_file;
 use mutirao_files::sets::{FolderKind, RemoteFolder, Unpacker};
 use mutirao_files::{FileEntry, MAX_ENTRIES, Object, Tree, TreeNode, TreePath, listing, refused};
 use mutirao_os::FileStamp;
@@ -22,7 +23,6 @@ use mutirao_wire::files::is_reserved;
 use mutirao_wire::setup::is_from_neighbour;
 use mutirao_wire::{Address, JobId, JobRef, Json};
 
-use super::incidental::is_cache;
 use super::modes::{ModePolicy, directory_limit};
 use super::saved::{FileSource, SavedOutputs};
 use super::sinks::{FileSink, OnFileComplete, StreamSink};
@@ -420,6 +420,14 @@ impl JobOutputs {
         }
     }
 
+    /// Whether saving this output in `dir` would let a guest change which files neighbours get.
+    fn is_guests_ignore_file(&self, dir: &Path, name: &TreePath) -> bool {
+        let Ok(relative) = name.to_path() else { return false };
+        is_ignore_file(&relative)
+            && is_from_neighbour(&self.result) == Some(true)
+            && !dir.join(relative).iter().any(|part| part == CONFLICTS_DIR)
+    }
+
     /// Saves entries in the canonical directory `dir`, without following any symlink in it.
     pub(super) fn save_entries<'t>(
         &self,
@@ -444,6 +452,9 @@ impl JobOutputs {
                             "{name:?} would change your Git repository, because it is inside .git"
                         ))),
                     },
+                    _ if self.is_guests_ignore_file(dir, &name) => Err(io::Error::other(format!(
+                        "a job at a neighbour may not write {name:?}, which decides what neighbours get"
+                    ))),
                     _ if may_clash && has_case_clash(dir, &name) => Err(io::Error::other(format!(
                         "{name:?} differs from another name only in case, which this file system ignores"
                     ))),

@@ -83,7 +83,7 @@ impl InputFiles {
             // Add an empty input, because services may expect at least one.
             self.add_empty(STDIN_FILE)?;
         }
-        self.warn_about_unexpected_files();
+        self.note_skipped_credentials();
         let mut set = single_use_name();
         let mut uploader = InputUploader::new(master)?;
         if !uploader.try_objects(vec![NewSet::new(&set, None, &mut self)], None, None)? {
@@ -119,7 +119,7 @@ impl SharedInputs {
         master: &mut Connection,
         options: &mut JobOptions,
     ) -> io::Result<(SharedInputs, FileSetHold)> {
-        shared.warn_about_unexpected_files();
+        shared.note_skipped_credentials();
         let set = hex_digest(&format!("{run} {}", shared.root()), SHARED_SET_NAME_LEN);
         let mut uploader = InputUploader::new(master)?;
         if !uploader.try_objects(vec![NewSet::new(&set, None, &mut shared)], Some(&set), None)? {
@@ -148,7 +148,7 @@ impl SharedInputs {
         if shared.len() + own.scan.tree.len() > MAX_ENTRIES {
             return Err(listing::too_many_entries(MAX_ENTRIES));
         }
-        own.warn_about_unexpected_files();
+        own.note_skipped_credentials();
         let set = format!("{}-{}", self.set, hex_digest(&own.root().to_string(), JOB_SET_SUFFIX_LEN));
         options.files = ServiceName::new(&set);
         options.tree |= self.uploader.sends_tree(&own);

@@ -1,13 +1,19 @@
-//! Recognises credentials: mutirão's own, which are never uploaded as part of a directory, and the known kinds of other
-//! programs, which leave the lab only if the user names them.
+//! Recognises credentials by their names and contents: mutirão's own, which are never uploaded as part of a directory,
+//! and the kinds of files that leave the lab only if the user names them.
 
-use std::fs::{self, Metadata};
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use flate2::read::GzDecoder;
+use memchr::{memchr_iter, memmem};
 use mutirao_auth::AnyClaims;
 use mutirao_os::{FileStamp, state_directory};
 use mutirao_wire::Token;
+use mutirao_wire::text::to_utf8;
+
+use super::Withheld;
 
 /// The contents of the token, secret and private key files that this process uses.
 pub static CREDENTIALS_IN_USE: OnceLock<Vec<Vec<u8>>> = OnceLock::new();
@@ -15,8 +21,18 @@ pub static CREDENTIALS_IN_USE: OnceLock<Vec<Vec<u8>>> = OnceLock::new();
 /// The maximum size of a token, secret or key.
 const MAX_BYTES: u64 = 8 << 10;
 
-/// The maximum size of a file that is searched for a private key or a web token.
-const MAX_SEARCHED_BYTES: u64 = 16 << 10;
+/// How much of the start of a binary file is searched, and how much of a text.
+const SEARCHED_BYTES: u64 = 16 << 10;
+const SEARCHED_TEXT_BYTES: u64 = 64 << 10;
+
+/// The start of a backup, which is a tar file whose first entry has this name.
+const BACKUP_START: &[u8] = b"mutirao-backup.json\0";
+
+/// The length of the shortest invitation code.
+const MIN_CODE_LEN: usize = 56;
+
+/// A user name in a URL that is at least this long, and has a digit, is taken for a token.
+const MIN_TOKEN_LEN: usize = 20;
 
 /// The names of files and directories in which programs keep credentials. Each also stands for `NAME.SUFFIX`.
 const KNOWN_NAMES: &str = ".env .envrc .renviron .netrc _netrc .npmrc .pypirc .pgpass .my.cnf .htpasswd .s3cfg .boto \
@@ -30,7 +46,7 @@ const KNOWN_ENDINGS: &str =
 const CODE_EXTENSIONS: &str = "py pyc pyi pyx so pyd dylib c h cpp js html smk";
 
 /// Whether a file at this relative path usually holds a password, a token or a key.
-pub fn has_credential_name(path: &Path) -> bool {
+pub(super) fn has_credential_name(path: &Path) -> bool {
     let is_code = path.extension().is_some_and(|own| CODE_EXTENSIONS.split(' ').any(|extension| own == extension));
     path.iter().map(|part| part.to_string_lossy().to_lowercase()).any(|name| {
         let stem = name.trim_start_matches('.').split('.').next().unwrap_or_default();
@@ -47,31 +63,111 @@ pub fn has_credential_name(path: &Path) -> bool {
     })
 }
 
-/// Whether the file at `path` is a known kind of credential, by its relative `name` or by its content.
-pub(super) fn may_hold_credential(path: &Path, name: &Path) -> bool {
-    let Ok(found) = path.metadata() else { return has_credential_name(name) };
-    if found.is_dir() {
-        // A directory `credentials` may be a package of ordinary code, so its files are judged one by one.
-        return is_credential(path, &found);
+/// What the content of the regular file at `path` shows it to be, whatever it is called. A file that cannot be read
+/// counts as a credential.
+pub(super) fn private_content(path: &Path) -> Option<Withheld> {
+    let Ok(start) = searched_part(path) else { return Some(Withheld::Credential) };
+    if is_backup(&start, path) {
+        return Some(Withheld::Backup);
     }
-    let is_searched = found.is_file() && found.len() <= MAX_SEARCHED_BYTES;
-    has_credential_name(name)
-        || is_credential(path, &found)
-        || is_searched && fs::read(path).is_ok_and(|bytes| contains_credential(&String::from_utf8_lossy(&bytes)))
+    let text = to_utf8(start);
+    if contains_credential(&text) {
+        Some(Withheld::Credential)
+    } else if contains_invitation(&text) {
+        Some(Withheld::Invitation)
+    } else if is_of_git(path) && contains_git_password(&String::from_utf8_lossy(&text)) {
+        Some(Withheld::GitPassword)
+    } else {
+        None
+    }
 }
 
-/// Whether a text has a private key or a JSON web token, or is a lab's secret.
-fn contains_credential(text: &str) -> bool {
-    let is_base64 = |it: char| it.is_ascii_alphanumeric() || "+/_-".contains(it);
-    let has_key = ["PRIVATE KEY-----", "PRIVATE KEY BLOCK-----"].iter().flat_map(|mark| text.split(mark).skip(1)).any(
-        // Code that only recognises keys has the mark without the data.
-        |rest| rest.split(|it| !is_base64(it)).take(16).any(|word| word.len() >= 60),
-    );
-    let is_web_token = |word: &str| {
-        let parts = Vec::from_iter(word.split('.'));
-        parts.windows(3).any(|it| it[0].starts_with("eyJ") && it[1].starts_with("eyJ") && !it[2].is_empty())
-    };
-    has_key || is_lab_secret(text.trim()) || text.split(|it| !is_base64(it) && it != '.').any(is_web_token)
+fn searched_part(path: &Path) -> io::Result<Vec<u8>> {
+    let mut file = File::open(path)?.take(SEARCHED_BYTES);
+    let mut start = Vec::with_capacity(SEARCHED_BYTES as usize);
+    file.read_to_end(&mut start)?;
+    if file.limit() == 0 && !start.contains(&0) {
+        // A repository's configuration grows with its branches, and is searched to its end.
+        let is_whole = path.ends_with("config") && is_of_git(path);
+        file.set_limit(if is_whole { u64::MAX } else { SEARCHED_TEXT_BYTES - SEARCHED_BYTES });
+        file.read_to_end(&mut start)?;
+    }
+    Ok(start)
+}
+
+/// Whether the file at `path`, which begins with `start`, is a backup, perhaps one that the user has compressed.
+fn is_backup(start: &[u8], path: &Path) -> bool {
+    fn begins_so(mut content: impl Read) -> bool {
+        let mut first = [0; BACKUP_START.len()];
+        content.read_exact(&mut first).is_ok() && first == BACKUP_START
+    }
+    match start {
+        [0x1f, 0x8b, ..] => begins_so(GzDecoder::new(start)),
+        // A block of this format can be decoded only as a whole, and may be longer than `start`.
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => File::open(path).and_then(zstd::Decoder::new).is_ok_and(begins_so),
+        _ => begins_so(start),
+    }
+}
+
+/// Whether a text has a private key, a JSON web token or a credential of this process, or is a lab's secret.
+fn contains_credential(text: &[u8]) -> bool {
+    let is_base64 = |it: &u8| it.is_ascii_alphanumeric() || b"+/_-".contains(it);
+    // Code that only recognises keys has the mark without the data.
+    let has_data = |rest: &[u8]| rest.split(|it| !is_base64(it)).take(16).any(|word| word.len() >= 60);
+    let has_key = [&b"PRIVATE KEY-----"[..], b"PRIVATE KEY BLOCK-----"]
+        .into_iter()
+        .any(|mark| memmem::find_iter(text, mark).any(|at| has_data(&text[at + mark.len()..])));
+    let has_web_token = memmem::find_iter(text, b".eyJ").any(|at| {
+        let header = text[..at].rsplit(|it| !is_base64(it)).next().unwrap_or_default();
+        let claims = text[at + 1..].iter().take_while(|it| is_base64(it)).count();
+        let is_signed = matches!(&text[at + 1 + claims..], [b'.', first, ..] if is_base64(first));
+        is_signed && memmem::find(header, b"eyJ").is_some()
+    });
+    let mut in_use = CREDENTIALS_IN_USE.get().into_iter().flatten().map(|used| used.trim_ascii());
+    has_key
+        || has_web_token
+        || str::from_utf8(text.trim_ascii()).is_ok_and(is_lab_secret)
+        || in_use.any(|used| !used.is_empty() && memmem::find(text, used).is_some())
+}
+
+/// Whether a text has the `:PORT/CODE` of an invitation. The checksum does not matter, because a damaged code still has
+/// the secret.
+fn contains_invitation(text: &[u8]) -> bool {
+    let is_base32 = |it: &u8| it.is_ascii_alphabetic() || (b'2'..=b'7').contains(it);
+    memchr_iter(b'/', text).any(|at| {
+        let digits = text[..at].iter().rev().take_while(|it| it.is_ascii_digit()).count();
+        let has_port = digits > 0 && text[..at - digits].ends_with(b":");
+        has_port && text.get(at + 1..at + 1 + MIN_CODE_LEN).is_some_and(|code| code.iter().all(is_base32))
+    })
+}
+
+/// Whether this file may have the addresses of a repository's remotes. Its logs repeat those that were typed.
+fn is_of_git(path: &Path) -> bool {
+    let is_setting = [".gitmodules", ".gitconfig", ".lfsconfig"].iter().any(|name| path.ends_with(name));
+    let is_in = |name: &str| path.iter().any(|part| part == name);
+    let is_bare = path.ends_with("config") && path.with_file_name("HEAD").exists();
+    is_setting || is_bare || is_in(".git") && !is_in("hooks")
+}
+
+/// Whether a file of Git has a password or a token: in a URL, an HTTP header, a credential helper or a setting.
+fn contains_git_password(text: &str) -> bool {
+    let text = text.to_lowercase();
+    let is_in_url = text.split("://").skip(1).any(|rest| {
+        let authority = rest.split(['/', '\n', ' ', '\t']).next().unwrap_or_default();
+        authority.rsplit_once('@').is_some_and(|(user, _)| {
+            let has_password = user.split_once(':').is_some_and(|(_, password)| !password.is_empty());
+            has_password || user.len() >= MIN_TOKEN_LEN && user.contains(|it: char| it.is_ascii_digit())
+        })
+    });
+    let is_in_setting = text.lines().filter_map(|line| line.split_once('=')).any(|(key, value)| {
+        let key = key.rsplit(']').next().unwrap_or_default().trim();
+        let says_so = ["password", "smtppass", "token", "secret"].iter().any(|end| key.ends_with(end));
+        let is_secret =
+            says_so || ["pass", "extraheader"].contains(&key) || key == "helper" && value.contains("password=");
+        // A log has the subjects of commits, in which any words may stand before an equals sign.
+        is_secret && !key.contains(char::is_whitespace) && !value.trim().is_empty()
+    });
+    is_in_url || is_in_setting
 }
 
 fn is_lab_secret(text: &str) -> bool {

@@ -19,6 +19,11 @@ use crate::{Tree, TreePath, refused, too_large};
 /// The file whose patterns apply to its directory and everything below it.
 pub const IGNORE_FILE: &str = ".mutiraoignore";
 
+/// Whether a path ends in [`IGNORE_FILE`], even on a file system that ignores case.
+pub fn is_ignore_file(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.eq_ignore_ascii_case(IGNORE_FILE))
+}
+
 /// For files of at least this size, querying the master's size limit is cheap compared with hashing.
 const FILE_CHECK_BYTES: u64 = 256 << 20;
 
@@ -54,6 +59,16 @@ impl PathPatterns {
             Vec::from_iter(matching.map(|(name, _)| name.clone())).iter().for_each(|name| _ = tree.remove(name));
         }
     }
+}
+
+/// The pattern, as in `.gitignore`, that matches only this path.
+pub fn literal_pattern(name: &TreePath) -> String {
+    let mut pattern = "/".to_owned();
+    for letter in String::from_utf8_lossy(&name.to_bytes()).chars() {
+        pattern.extend(r"\*?[]{} ".contains(letter).then_some('\\'));
+        pattern.push(letter);
+    }
+    pattern
 }
 
 /// Describes which files a CLI command leaves out when it scans its inputs.
@@ -143,9 +158,6 @@ pub(super) struct IgnoreRules<'a> {
     input_path: TreePath,
     /// The ignore files, outermost first, each with the path of its directory.
     files: Vec<(TreePath, Gitignore)>,
-    /// The `.gitignore` files, outermost first. They exclude nothing, and only serve to warn about ignored files that
-    /// are sent.
-    git_files: Vec<(TreePath, Gitignore)>,
 }
 
 /// Whether the patterns exclude (`true`) or re-include (`false`) `name`, which is relative to the directory that the
@@ -181,12 +193,7 @@ impl<'a> IgnoreRules<'a> {
     ) -> io::Result<IgnoreRules<'a>> {
         let inside = TreePath::from_path(typed);
         let last = || typed.file_name().map(|last| TreePath::default().child(last)).unwrap_or_default();
-        let mut rules = IgnoreRules {
-            exclusions,
-            input_path: inside.clone().unwrap_or_else(last),
-            files: Vec::new(),
-            git_files: Vec::new(),
-        };
+        let mut rules = IgnoreRules { exclusions, input_path: inside.clone().unwrap_or_else(last), files: Vec::new() };
         let mut above = Vec::new();
         let mut dir = inside.filter(|_| is_dir).unwrap_or_default();
         while !dir.is_empty() {
@@ -200,31 +207,22 @@ impl<'a> IgnoreRules<'a> {
     }
 
     fn read(&mut self, path: &Path, dir: TreePath) -> io::Result<()> {
-        self.files.extend(read_patterns(&path.join(IGNORE_FILE))?.map(|patterns| (dir.clone(), patterns)));
-        // An invalid `.gitignore` must not make the command fail.
-        self.git_files.extend(read_patterns(&path.join(".gitignore")).ok().flatten().map(|patterns| (dir, patterns)));
+        self.files.extend(read_patterns(&path.join(IGNORE_FILE))?.map(|patterns| (dir, patterns)));
         Ok(())
     }
 
     /// Reads the patterns of a directory. Pass the result to [`IgnoreRules::leave`] after its last entry.
-    pub(super) fn enter(&mut self, path: &Path, within: &TreePath) -> io::Result<(usize, usize)> {
-        let levels = (self.files.len(), self.git_files.len());
-        self.read(path, self.input_path.join(within)).map(|()| levels)
+    pub(super) fn enter(&mut self, path: &Path, within: &TreePath) -> io::Result<usize> {
+        let level = self.files.len();
+        self.read(path, self.input_path.join(within)).map(|()| level)
     }
 
-    pub(super) fn leave(&mut self, (level, git_level): (usize, usize)) {
+    pub(super) fn leave(&mut self, level: usize) {
         self.files.truncate(level);
-        self.git_files.truncate(git_level);
     }
 
     pub(super) fn project(&self) -> Option<&'a Path> {
         self.exclusions.project.as_deref()
-    }
-
-    /// Whether a `.gitignore` matches the entry at `within`, which is relative to the input.
-    pub(super) fn is_git_ignored(&self, within: &TreePath, is_dir: bool) -> bool {
-        !self.git_files.is_empty()
-            && innermost_verdict(&self.git_files, &self.input_path.join(within), is_dir) == Some(true)
     }
 
     /// Checks a large file against the master's size limit, to avoid hashing a file that would be refused.

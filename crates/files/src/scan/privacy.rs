@@ -1,8 +1,13 @@
 //! Decides which files may leave the lab although the user has not named them.
 //!
-//! Whatever chooses files by itself asks [`Privacy`]: editable packages, the modules of Python calls, and the undeclared
-//! files of Snakemake steps. Only an ordinary file of the project may leave, which is one without a [`Withheld`] reason.
-//! A line `!NAME` without wildcards in `.mutiraoignore` names a file, and so lifts every reason.
+//! There are two rules:
+//!
+//! | for | a file stays if it | asked through |
+//! |---|---|---|
+//! | the files in a project or directory that the user has named | is *private*, which the first five [`Withheld`] reasons describe | [`InputPrivacy`] |
+//! | files that were chosen for the user: editable packages, the modules of Python calls, and the undeclared files of Snakemake steps | has any [`Withheld`] reason | [`Privacy`] |
+//!
+//! A line `!NAME` without wildcards in a `.mutiraoignore` of the project names a file, and so lifts every reason.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Component, Path, PathBuf};
@@ -12,15 +17,19 @@ use std::{fs, io};
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use mutirao_os::FileStamp;
-use mutirao_wire::text::to_utf8;
 use serde::Serialize;
 
-use super::IGNORE_FILE;
-use super::credentials::may_hold_credential;
-use crate::project::{nearest_root, possible_roots};
+use super::credentials::{has_credential_name, is_credential, private_content};
+use super::git::{GitIgnores, lines_of};
+use super::{IGNORE_FILE, literal_pattern};
+use crate::TreePath;
+use crate::project::{is_cache, nearest_root};
 
 /// Outside a repository, one of these files marks the top of a project.
 const PROJECT_FILES: [&str; 3] = ["pyproject.toml", "pixi.toml", "setup.py"];
+
+/// Further directories in which tools keep their own records.
+const TOOL_DIRECTORIES: [&str; 3] = [".snakemake", ".hypothesis", ".Rproj.user"];
 
 /// The read permissions of the group and of others.
 const READ_BITS: [u32; 2] = [0o040, 0o004];
@@ -34,6 +43,11 @@ const MAX_SAMPLED_FILES: usize = 1000;
 pub enum Withheld {
     /// Its name or content is that of a known kind of credential.
     Credential,
+    /// `mutirao admin backup` has written it.
+    Backup,
+    Invitation,
+    /// It is a file of Git, usually `.git/config`, with a password or a token.
+    GitPassword,
     /// It is less readable than the files around it.
     Restricted,
     /// It is outside the project, usually behind a link.
@@ -49,6 +63,9 @@ impl Withheld {
     pub fn text(self) -> &'static str {
         match self {
             Withheld::Credential => "may hold credentials",
+            Withheld::Backup => "is a backup of a master",
+            Withheld::Invitation => "holds an invitation",
+            Withheld::GitPassword => "holds a password for Git",
             Withheld::Restricted => "is less readable than the files around it",
             Withheld::Outside => "is behind a link out of the project",
             Withheld::Excluded => "is listed in .mutiraoignore",
@@ -65,15 +82,11 @@ pub struct Privacy {
     base: PathBuf,
     /// The top of the project, at or above `base`.
     root: PathBuf,
-    /// The outermost directory whose `.gitignore` applies.
-    git_top: PathBuf,
-    /// The patterns of the repository's `info/exclude` and of the user's global ignore file.
-    git_excludes: [Gitignore; 2],
+    git: Mutex<GitIgnores>,
     directories: Mutex<HashMap<PathBuf, Arc<DirectoryFacts>>>,
 }
 
 struct DirectoryFacts {
-    git_patterns: Gitignore,
     own_patterns: Gitignore,
     /// The permissions of its files.
     modes: OnceLock<Vec<u32>>,
@@ -85,9 +98,8 @@ impl Privacy {
         let spelled = base.to_owned();
         let base = fs::canonicalize(base).unwrap_or_else(|_| spelled.clone());
         let root = nearest_root(&base, &PROJECT_FILES).unwrap_or(&base).to_owned();
-        let git_top = nearest_root(&base, &[]).or(possible_roots(&base).pop()).unwrap_or(&base).to_owned();
-        let git_excludes = [patterns_in(&git_directory(&git_top).join("info/exclude")), Gitignore::global().0];
-        Privacy { spelled, base, root, git_top, git_excludes, directories: Mutex::default() }
+        let git = Mutex::new(GitIgnores::new(&base));
+        Privacy { spelled, base, root, git, directories: Mutex::default() }
     }
 
     /// Why this file or directory stays in the lab. A relative `path` starts at the base.
@@ -130,23 +142,29 @@ impl Privacy {
     /// user has named.
     fn judge<'a>(&self, top: &Path, path: &'a Path, reasons: &mut BTreeSet<Withheld>) -> Option<&'a Path> {
         let Ok(within) = path.strip_prefix(top) else { return None };
-        if may_hold_credential(path, within) {
-            reasons.insert(Withheld::Credential);
+        // A directory `credentials` may be a package of ordinary code, so its files are judged one by one.
+        match path.metadata() {
+            Ok(found) if found.is_dir() => reasons.extend(is_credential(path, &found).then_some(Withheld::Credential)),
+            _ if has_credential_name(within) => _ = reasons.insert(Withheld::Credential),
+            Ok(found) if found.is_file() => reasons.extend(private_content(path)),
+            _ => {}
         }
         let mut named = None;
-        for entry in path.ancestors().take_while(|entry| *entry != top) {
+        // The outermost entry comes first, so that Git need not be asked about the files of an ignored directory.
+        for entry in Vec::from_iter(path.ancestors().take_while(|entry| *entry != top)).into_iter().rev() {
             let stamp = FileStamp::at(entry).ok();
             let is_dir = stamp.is_some_and(|stamp| stamp.kind.is_dir());
             let own = self.own_verdict(entry, is_dir);
             if matches!(own, Match::Whitelist(true)) {
-                named = named.or(Some(entry));
+                named = Some(entry);
                 continue;
             }
             let is_hidden = entry.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+            let asks_git = own.is_none() && !reasons.contains(&Withheld::GitIgnored);
             let found = [
                 (Withheld::Restricted, stamp.is_some_and(|stamp| self.is_restricted(entry, stamp.mode))),
                 (Withheld::Excluded, own.is_ignore()),
-                (Withheld::GitIgnored, own.is_none() && self.is_git_ignored(entry, is_dir)),
+                (Withheld::GitIgnored, asks_git && self.is_git_ignored(entry, is_dir)),
                 (Withheld::Hidden, own.is_none() && is_hidden),
             ];
             reasons.extend(found.into_iter().filter(|(_, applies)| *applies).map(|(reason, _)| reason));
@@ -154,24 +172,19 @@ impl Privacy {
         named
     }
 
-    /// The verdict of the innermost `.mutiraoignore` that has one, with whether its pattern has no wildcards.
+    /// The verdict of the innermost `.mutiraoignore` that has one, with whether it names the path. Only the
+    /// project's own files can, because another account may have written one further up.
     fn own_verdict(&self, path: &Path, is_dir: bool) -> Match<bool> {
         let mut verdicts = path.ancestors().skip(1).map(|dir| {
             let facts = self.facts_of(dir);
             let verdict = facts.own_patterns.matched(path.strip_prefix(dir).unwrap_or(path), is_dir);
-            verdict.map(|pattern| !pattern.original().contains(['*', '?', '[', '{']))
+            verdict.map(|pattern| dir.starts_with(&self.root) && !has_wildcard(pattern.original()))
         });
         verdicts.find(|verdict| !verdict.is_none()).unwrap_or(Match::None)
     }
 
     fn is_git_ignored(&self, path: &Path, is_dir: bool) -> bool {
-        let verdict = |patterns: &Gitignore, dir: &Path| {
-            let found = patterns.matched(path.strip_prefix(dir).ok()?, is_dir);
-            (!found.is_none()).then(|| found.is_ignore())
-        };
-        let mut above = path.ancestors().skip(1).take_while(|dir| dir.starts_with(&self.git_top));
-        let innermost = above.find_map(|dir| verdict(&self.facts_of(dir).git_patterns, dir));
-        innermost.or_else(|| self.git_excludes.iter().find_map(|it| verdict(it, &self.git_top))).unwrap_or(false)
+        self.git.lock().unwrap_or_else(PoisonError::into_inner).ignores(path, is_dir)
     }
 
     /// Whether an entry with this mode lacks a read permission that most files beside it have. If the user's new files
@@ -193,31 +206,151 @@ impl Privacy {
     fn facts_of(&self, dir: &Path) -> Arc<DirectoryFacts> {
         let mut known = self.directories.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(known.entry(dir.to_owned()).or_insert_with(|| {
-            Arc::new(DirectoryFacts {
-                git_patterns: patterns_in(&dir.join(".gitignore")),
-                own_patterns: patterns_in(&dir.join(IGNORE_FILE)),
-                modes: OnceLock::new(),
-            })
+            Arc::new(DirectoryFacts { own_patterns: patterns_in(&dir.join(IGNORE_FILE)), modes: OnceLock::new() })
         }))
     }
 }
 
-/// The patterns of an ignore file, for relative paths. Like Git, it skips an invalid line or an unreadable file.
+/// A private file, or a directory that makes all its files private.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PrivateFile {
+    pub path: PathBuf,
+    pub reason: Withheld,
+    /// The `.mutiraoignore` in which `pattern` leaves it out, and `!pattern` names it.
+    pub ignore_file: PathBuf,
+    pub pattern: String,
+}
+
+/// Finds the private files in one directory that the user has named. It never runs Git.
+pub struct InputPrivacy {
+    /// Its base is the user's directory if the input is inside that, and otherwise the input.
+    privacy: Privacy,
+    /// The input, as a path at or below the base.
+    input: PathBuf,
+    /// The input as its jobs know it. A name such as `.aws` concerns all its files.
+    name: PathBuf,
+    directories: HashMap<PathBuf, InputDirectory>,
+}
+
+/// What a directory of an input means for its entries.
+#[derive(Clone)]
+struct InputDirectory {
+    /// Its canonical path.
+    real: PathBuf,
+    /// The outermost directory that is less readable than the files around it, unless that is the input or was named.
+    restricted: Option<PathBuf>,
+    /// Whether it is a cache, whose permissions a tool has chosen.
+    is_cache: bool,
+    /// Whether a tool has chosen the names too, such as mypy's `secrets.meta.json`, or Git's for a branch `fix-token`.
+    has_derived_names: bool,
+}
+
+impl InputPrivacy {
+    /// For the directory `input`, which the user has named while working in `base`.
+    pub fn new(base: &Path, input: &Path) -> InputPrivacy {
+        let inside = input.strip_prefix(base).ok().and_then(TreePath::from_path).and_then(|name| name.to_path().ok());
+        let privacy = Privacy::new(&Path::new(".").join(if inside.is_some() { base } else { input }));
+        let input = privacy.base.join(inside.as_deref().unwrap_or(Path::new("")));
+        let name = inside.unwrap_or_else(|| privacy.base.file_name().unwrap_or_default().into());
+        InputPrivacy { privacy, input, name, directories: HashMap::new() }
+    }
+
+    /// Judges the file at `within`, which starts at the input. Links are followed.
+    pub fn judge(&mut self, within: &Path) -> Option<PrivateFile> {
+        let path = self.input.join(within);
+        let dir = self.directory(within.parent()?);
+        let real = real_entry(&dir.real, &path)?;
+        let is_cache = dir.is_cache || is_cache(within);
+        // Behind a link, the names count from where the real path parts from the project, as in `.ssh/config`.
+        let shared = self.privacy.base.ancestors().find(|above| real.starts_with(above)).unwrap_or(Path::new(""));
+        let name = self.name.join(within);
+        let has_name =
+            has_credential_name(&name) || real != path && real.strip_prefix(shared).is_ok_and(has_credential_name);
+        let is_restricted = || FileStamp::at(&real).is_ok_and(|stamp| self.is_restricted(&path, &real, stamp.mode));
+        let own = if has_name && !dir.has_derived_names {
+            Some(Withheld::Credential)
+        } else {
+            private_content(&real).or_else(|| (!is_cache && is_restricted()).then_some(Withheld::Restricted))
+        };
+        let (found, reason) = match (own, dir.restricted) {
+            (None | Some(Withheld::Restricted), Some(restricted)) if !is_cache => (restricted, Withheld::Restricted),
+            (own, _) => (path.clone(), own?),
+        };
+        if self.is_named(&path, false) {
+            return None;
+        }
+        let pattern = literal_pattern(&TreePath::from_path(found.strip_prefix(&self.privacy.base).ok()?)?);
+        Some(PrivateFile { path: found, reason, ignore_file: self.privacy.base.join(IGNORE_FILE), pattern })
+    }
+
+    fn directory(&mut self, within: &Path) -> InputDirectory {
+        if let Some(known) = self.directories.get(within) {
+            return known.clone();
+        }
+        let path = self.input.join(within);
+        let real = fs::canonicalize(&path).unwrap_or_else(|_| path.clone());
+        let above = within.parent().map(|parent| self.directory(parent));
+        let name = self.name.join(within);
+        // These two have copies of the user's files and tokens, under their own names.
+        let has_copies = [".cache", ".ipynb_checkpoints"].iter().any(|known| name.ends_with(known));
+        let is_tagged = !within.as_os_str().is_empty() && path.join("CACHEDIR.TAG").exists();
+        let is_of_git = name.iter().any(|part| part == ".git");
+        let is_derived = is_of_git && ["objects", "refs"].iter().any(|known| name.ends_with(known));
+        let is_of_tool = name.iter().any(|part| TOOL_DIRECTORIES.iter().any(|known| part == *known));
+        let is_tool_cache = is_cache(&name) || is_of_tool || is_tagged || is_derived;
+        let is_cache = above.as_ref().is_some_and(|above| above.is_cache) || is_tool_cache || has_copies;
+        let is_restricted = above.is_some()
+            && !is_cache
+            && FileStamp::at(&real).is_ok_and(|stamp| self.is_restricted(&path, &real, stamp.mode))
+            && !self.is_named(&path, true);
+        let found = InputDirectory {
+            real,
+            is_cache,
+            has_derived_names: above.as_ref().is_some_and(|it| it.has_derived_names) || is_tool_cache && !has_copies,
+            restricted: above.and_then(|above| above.restricted).or(is_restricted.then_some(path)),
+        };
+        self.directories.insert(within.to_owned(), found.clone());
+        found
+    }
+
+    /// Compares an entry with the files around it and, if it is behind a link, with those around its `real` path.
+    fn is_restricted(&self, path: &Path, real: &Path, mode: u32) -> bool {
+        self.privacy.is_restricted(path, mode) || real != path && self.privacy.is_restricted(real, mode)
+    }
+
+    fn is_named(&self, path: &Path, is_dir: bool) -> bool {
+        matches!(self.privacy.own_verdict(path, is_dir), Match::Whitelist(true))
+    }
+}
+
+/// The canonical path of an entry, given that of its directory. `None` if the entry does not exist.
+fn real_entry(real_dir: &Path, path: &Path) -> Option<PathBuf> {
+    match path.symlink_metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Ok(found) if found.is_symlink() => Some(fs::canonicalize(path).unwrap_or_else(|_| path.to_owned())),
+        _ => Some(real_dir.join(path.file_name()?)),
+    }
+}
+
+/// The patterns of a `.mutiraoignore`, for relative paths. An invalid line or an unreadable file is skipped.
 fn patterns_in(file: &Path) -> Gitignore {
-    let text = to_utf8(fs::read(file).unwrap_or_default());
     let mut builder = GitignoreBuilder::new(".");
-    for line in String::from_utf8_lossy(&text).split(['\r', '\n']) {
-        let _: Result<_, _> = builder.add_line(None, line);
+    for line in lines_of(file) {
+        let _: Result<_, _> = builder.add_line(None, &line);
     }
     builder.build().unwrap_or_else(|_| Gitignore::empty())
 }
 
-/// The directory with a repository's settings. In a worktree or a submodule, `.git` is a file that leads to it.
-fn git_directory(repository: &Path) -> PathBuf {
-    let own = repository.join(".git");
-    let pointer = fs::read_to_string(&own).unwrap_or_default();
-    let dir = pointer.strip_prefix("gitdir:").map_or(own, |path| repository.join(path.trim()));
-    dir.join(fs::read_to_string(dir.join("commondir")).unwrap_or_default().trim())
+fn has_wildcard(pattern: &str) -> bool {
+    let mut letters = pattern.chars();
+    while let Some(letter) = letters.next() {
+        match letter {
+            '\\' => _ = letters.next(),
+            '*' | '?' | '[' | '{' => return true,
+            _ => {}
+        }
+    }
+    false
 }
 
 fn modes_in(dir: &Path) -> Vec<u32> {
@@ -253,94 +386,4 @@ fn is_generated(path: &Path) -> bool {
 }
 
 #[cfg(all(test, unix))]
-mod tests {
-    use std::os::unix::fs::{PermissionsExt, symlink};
-
-    use super::Withheld::*;
-    use super::*;
-
-    /// A directory with files such as `a/b`, or `a/b:600` with their mode, and links such as `a>target`.
-    fn directory(words: &str) -> tempfile::TempDir {
-        let dir = tempfile::tempdir().unwrap();
-        for word in words.split_whitespace() {
-            let (name, rest) = word.split_once([':', '>']).unwrap_or((word, "644"));
-            let path = dir.path().join(name);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            if word.contains('>') {
-                symlink(rest, path).unwrap();
-                continue;
-            }
-            if !path.exists() {
-                fs::write(&path, "").unwrap();
-            }
-            fs::set_permissions(path, fs::Permissions::from_mode(u32::from_str_radix(rest, 8).unwrap())).unwrap();
-        }
-        dir
-    }
-
-    fn check(privacy: &Privacy, cases: &[(&str, Option<Withheld>)]) {
-        for (names, expected) in cases {
-            for name in names.split_whitespace() {
-                assert_eq!(privacy.reasons(name.as_ref()).first(), expected.as_ref(), "{name}");
-            }
-        }
-    }
-
-    #[test]
-    fn only_an_ordinary_file_of_the_project_may_leave() {
-        let ordinary =
-            "a.txt keep.log deep/build tokenizer.json token.py token_ids.csv ca.pem id_rsa.pub.txt wanted.log";
-        let credentials = ".env prod.env api_key.txt secrets.yaml secrets/db.txt gh-token.txt id_ed25519 identity";
-        let ignored = "a.log build/a a/b/c.tmp local.ini";
-        let names = [ordinary, credentials, ignored, "data/raw/b .cache/a db.ini:600 closed/a closed:700"].join(" ");
-        let links = "alias>.env same>a.txt up>../shared.txt far>../../far via>build";
-        let dir = directory(&format!(
-            "{} repo/.git/info/exclude repo/shared.txt far/a",
-            String::from_iter(names.split(' ').chain(links.split(' ')).map(|word| format!("repo/p/{word} ")))
-        ));
-        let write = |name: &str, text: &str| fs::write(dir.path().join("repo").join(name), text).unwrap();
-        write(".gitignore", "[z-a]\n*.log\n!keep.log\nbuild/\np/a/**/*.tmp\n/p\n");
-        write(".git/info/exclude", "local.ini");
-        write("p/.mutiraoignore", "/data/raw\n!wanted.*\n!*.ini\n");
-        write("p/identity", &format!("-----BEGIN OPENSSH PRIVATE KEY-----\n{}", "b3Bl".repeat(16)));
-        write("p/token.py", "HEADER = '-----BEGIN PRIVATE KEY-----'");
-        let base = dir.path().join("repo/p");
-        let cases = [
-            (ordinary, None),
-            ("same up local.ini", None),
-            (credentials, Some(Credential)),
-            ("alias", Some(Credential)),
-            ("db.ini closed/a", Some(Restricted)),
-            ("far far/a ../../far/a", Some(Outside)),
-            ("data/raw/b", Some(Excluded)),
-            ("a.log build/a a/b/c.tmp via/a", Some(GitIgnored)),
-            (".cache/a", Some(Hidden)),
-        ];
-        check(&Privacy::new(&base), &cases);
-
-        write("p/.mutiraoignore", "!db.ini\n!secrets.yaml\n!far\n");
-        check(&Privacy::new(&base), &[("db.ini secrets.yaml far/a", None), ("local.ini", Some(GitIgnored))]);
-    }
-
-    #[test]
-    fn a_file_is_restricted_only_in_comparison_with_others() {
-        let dir = directory("all/a:600 all/b:600 some/a some/b some/c:640 few/a few/k/1:600 few/k/2:600");
-        check(&Privacy::new(&dir.path().join("all")), &[("a b", None)]);
-        check(&Privacy::new(&dir.path().join("some")), &[("a", None), ("c", Some(Restricted))]);
-        let expected = (mode_of_new_files() & 0o044 != 0).then_some(Restricted);
-        check(&Privacy::new(&dir.path().join("few")), &[("k/1 k/2", expected)]);
-    }
-
-    #[test]
-    fn a_package_keeps_its_generated_files_unless_they_are_private() {
-        let sent = "_version.py fast.cpython-311.so .libs/libz.so.1 locale/pt/app.mo api_pb2.py";
-        let withheld = "settings.py notes.txt own.so old.so out.so";
-        let dir = directory(&format!("{sent} settings.py notes.txt own.so:600 old.so out.so>/bin/sh"));
-        fs::write(dir.path().join(".gitignore"), "*").unwrap();
-        fs::write(dir.path().join(IGNORE_FILE), "old.so").unwrap();
-        let privacy = Privacy::new(dir.path());
-        let all = sent.split(' ').chain(withheld.split(' '));
-        let leaving = Vec::from_iter(all.filter(|name| privacy.reasons_in_package(name.as_ref()).is_empty()));
-        assert_eq!(leaving.join(" "), sent);
-    }
-}
+mod tests;

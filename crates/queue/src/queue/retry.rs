@@ -33,7 +33,14 @@ impl Job {
 }
 
 fn revision(first_attempt: u32, timeout: Duration, options: &JobOptions) -> Revision {
-    Revision { first_attempt, timeout, needs: options.needs.clone(), files: options.files.clone(), tree: options.tree }
+    Revision {
+        first_attempt,
+        timeout,
+        needs: options.needs.clone(),
+        files: options.files.clone(),
+        tree: options.tree,
+        lab_only: options.lab_only,
+    }
 }
 
 impl Queue {
@@ -98,6 +105,7 @@ impl Queue {
         let mut options = job.options().cloned().unwrap_or_default();
         options.needs = revision.needs;
         options.tree = revision.tree;
+        options.lab_only = revision.lab_only;
         // The job's `IDENTITY` is a fingerprint that includes the old inputs, so drop it if they change.
         options.identity.take_if(|_| options.files != revision.files);
         if options.files != revision.files

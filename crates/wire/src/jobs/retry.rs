@@ -37,6 +37,8 @@ declare! {
         pub files: Option<ServiceName> = "FILES" as NameField,
         /// `TREE`: the set in `FILES` has directories or executable files.
         pub tree: bool = "TREE" as Sparse,
+        /// `LAB_ONLY`: no neighbour gets the job from now on.
+        pub lab_only: bool = "LAB_ONLY" as Sparse,
     }
 
     /// The settings that `RETRY` can change, as they are after a retry. If two masters have different revisions of a
@@ -53,6 +55,8 @@ declare! {
         pub files: Option<ServiceName> = "FILES" as NameField,
         /// `TREE`: whether the file set contains directories or executables.
         pub tree: bool = "TREE" as Sparse,
+        /// `LAB_ONLY`: whether the job is kept from neighbours.
+        pub lab_only: bool = "LAB_ONLY" as Sparse,
     }
 }
 
@@ -73,8 +77,13 @@ impl RetryOptions {
 impl RetryRequest {
     /// Returns the job's options with this request's changes applied.
     pub fn applied_to(&self, before: Option<&JobOptions>) -> JobOptions {
-        let RetryRequest { job: _, options: RetryOptions { cancelled: _, slots, memory, timeout: _ }, files, tree } =
-            self;
+        let RetryRequest {
+            job: _,
+            options: RetryOptions { cancelled: _, slots, memory, timeout: _ },
+            files,
+            tree,
+            lab_only,
+        } = self;
         let mut options = before.cloned().unwrap_or_default();
         if let Some(slots) = *slots {
             options.needs = options.needs.with_slots(slots);
@@ -86,6 +95,7 @@ impl RetryRequest {
             options.files.clone_from(files);
             options.tree = *tree;
         }
+        options.lab_only |= lab_only;
         options
     }
 }

@@ -51,7 +51,7 @@ impl DeclaredFiles {
         let mut spec = CommandSpec::default();
         datasets.add_to_spec(&mut spec);
         let about = describe(&inputs, &datasets, &spec, self.update);
-        Ok((inputs.moved_into(&work_dir())?, about))
+        Ok((inputs, about))
     }
 
     /// The smallest project that covers as many of the paths as one can.
@@ -62,7 +62,7 @@ impl DeclaredFiles {
         possible.min_by_key(uncovered).ok_or_else(|| io::Error::other("the directory is too broad to be a project"))
     }
 
-    /// Relocates the `tree` that [`DeclaredFiles::find`] has returned. Also returns the members of a job's `PARAMS`.
+    /// Relocates the `tree` that has the files in `work`. Also returns the members of a job's `PARAMS`.
     pub(super) fn relocate(&self, tree: &Tree) -> io::Result<(Tree, Value)> {
         let project = self.project()?;
         let mut spec = CommandSpec::default();

@@ -27,6 +27,7 @@ use crate::files::RELAYED_NOTES;
 use crate::files::amend::{CheckpointInheritance, OwnInputs, has_checkpoint};
 use crate::files::inputs::{Exclusions, InputFiles, InputNaming};
 use crate::files::outputs::JobOutputs;
+use crate::files::private::PrivacyGuard;
 use crate::files::upload::{FileSetHold, SharedInputs};
 use crate::user_files::UserFiles;
 
@@ -91,6 +92,9 @@ struct RelayUpload {
     project: Option<DeclaredFiles>,
     /// Uploads the whole project instead.
     snapshot: Option<SnapshotRequest>,
+    /// Whether the jobs may go to neighbours. The answer then has `LAB_ONLY` if the user's files forbid that.
+    #[serde(default)]
+    neighbours: bool,
     /// A random id that gives this upload its own file set. If two uploads of the same files shared a set, one could
     /// release it for deletion while the other still needs it.
     #[serde(skip, default = "mutirao_auth::nonce")]
@@ -110,6 +114,7 @@ pub(super) struct RelayUploads {
     /// For each set that a job with an inherited checkpoint has used, what keeps the sets of such jobs on the master.
     inheritances: HashMap<String, CheckpointInheritance>,
     pub(super) variables: VariableSets,
+    privacy: PrivacyGuard,
 }
 
 impl RelayUploads {
@@ -133,10 +138,18 @@ impl RelayUploads {
         master: &mut Connection,
         shared: &SharedRelay,
     ) -> io::Result<(String, Value)> {
+        let mut keep_private = |inputs: &InputFiles, answer: &mut Value| -> io::Result<()> {
+            let tell = |text: &str| shared.emit_event("NOTE", text);
+            if upload.neighbours && self.privacy.keeps_in_lab([inputs], master, tell).map_err(io::Error::other)? {
+                answer["LAB_ONLY"] = true.into();
+            }
+            Ok(())
+        };
         if let Some(snapshot) = &upload.snapshot {
             let mut project = locked(&shared.project);
             let project = project.as_mut().ok_or_else(no_project)?;
             let (inputs, merge, mut answer) = project.snapshot(snapshot)?;
+            keep_private(&inputs, &mut answer)?;
             inputs.platform(master).into_iter().for_each(|platform| answer["PLATFORM"] = platform.into());
             let set = self.store(inputs, None, &upload.run, master)?;
             project.merges.insert(set.clone(), merge);
@@ -146,7 +159,11 @@ impl RelayUploads {
             return Ok((set, answer));
         }
         let (mut inputs, mut answer) = match &upload.project {
-            Some(declared) => declared.find()?,
+            Some(declared) => {
+                let (inputs, mut answer) = declared.find()?;
+                keep_private(&inputs, &mut answer)?;
+                (inputs.moved_into(&work_dir())?, answer)
+            }
             None => (InputFiles::find(&upload.paths, InputNaming::LastPart, &Exclusions::default())?, json!({})),
         };
         inputs.platform(master).into_iter().for_each(|platform| answer["PLATFORM"] = platform.into());

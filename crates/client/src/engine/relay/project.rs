@@ -9,6 +9,7 @@ use std::{env, io, iter};
 
 use mutirao_files::TreePath;
 use mutirao_files::attached::WHOLE_DIRECTORY;
+use mutirao_files::scan::literal_pattern;
 use mutirao_wire::batch::digest;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::{BatchName, JobId};
@@ -86,7 +87,7 @@ impl RelayedProject {
         let locate = |path: &PathBuf| if path.is_absolute() { path.clone() } else { project.at_root(path) };
         let datasets = request.dataset.iter().map(locate).collect();
         let own = request.excluded.iter().filter_map(|path| project.name_of(path)).chain([kit_dir()]);
-        let discards = own.map(|name| pattern_of(&name)).collect();
+        let discards = own.map(|name| literal_pattern(&name)).collect();
         env::set_current_dir(&project.root)?;
         let mut saved = SavedOutputs::new(batch, [PathBuf::from(".")], request.update);
         saved.files = UserFiles::for_new_run(batch);
@@ -157,16 +158,6 @@ pub(super) fn describe(inputs: &InputFiles, datasets: &JobDatasets, spec: &Comma
 /// A text with one character for each byte, because a name need not be UTF-8.
 fn listed(bytes: &[u8]) -> String {
     bytes.iter().copied().map(char::from).collect()
-}
-
-/// The pattern, as in `.gitignore`, that matches only this path.
-fn pattern_of(name: &TreePath) -> String {
-    let mut pattern = "/".to_owned();
-    for letter in String::from_utf8_lossy(&name.to_bytes()).chars() {
-        pattern.extend(r"\*?[]{} ".contains(letter).then_some('\\'));
-        pattern.push(letter);
-    }
-    pattern
 }
 
 /// Given the root of a project and a directory in it, finds the path that describes its software.

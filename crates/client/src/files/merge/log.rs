@@ -11,13 +11,13 @@ use std::{fs, io};
 
 use mutirao_files::TreePath;
 use mutirao_files::listing::{escape, unescape};
+use mutirao_files::project::is_cache;
 use mutirao_files::scan::PathPatterns;
 use mutirao_wire::batch::digest;
 use mutirao_wire::project::ProjectSpec;
 use serde::{Deserialize, Serialize};
 
 use crate::engine::record::LONG_RESUME_WINDOW;
-use crate::files::incidental::is_cache;
 use crate::files::inputs::InputFiles;
 use crate::files::journal;
 use crate::json_lines::{self, Journal};

@@ -10,13 +10,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use mutirao_files::attached::OutputsSummary;
-use mutirao_files::project::{ENVIRONMENT_MARKERS, PARENT, is_environment, is_in_git, outermost};
+use mutirao_files::project::{ENVIRONMENT_MARKERS, PARENT, is_cache, is_environment, is_in_git, outermost};
+use mutirao_files::scan::is_ignore_file;
 use mutirao_files::{FileEntry, Object, Tree, TreeNode, TreePath};
 use mutirao_os::{FileStamp, current_metadata, is_write_protected, state_directory, user_id};
 
 use super::report::MergeDifference;
 use super::{JobToMerge, OutputMerge};
-use crate::files::incidental::{NamedPaths, is_cache};
+use crate::files::incidental::NamedPaths;
 use crate::files::modes::ModePolicy;
 use crate::files::saved::{EarlierOutput, SavedOutputs};
 use crate::user_files::links::LinkBounds;
@@ -246,6 +247,11 @@ impl<'a> MergePlanner<'a> {
         is_in_git(within) || self.state.as_ref().is_some_and(|state| path.starts_with(state))
     }
 
+    /// Whether a guest would change which files neighbours get.
+    fn is_guests_ignore_file(&self, path: &Path) -> bool {
+        self.modes.is_guest && is_ignore_file(path)
+    }
+
     /// Whether this path is a link that the job has replaced, or is below one.
     fn is_at_replaced_link(&self, name: &TreePath) -> bool {
         !self.replaced_links.is_empty() && outermost(name, |above| self.replaced_links.contains(above)).is_some()
@@ -281,6 +287,7 @@ impl<'a> MergePlanner<'a> {
         let obstacle = match found {
             FileVersion::Absent => return Ok(false),
             _ if is_in_git(&relative) => Some(MergeDifference::InGit),
+            _ if self.is_guests_ignore_file(&path) => Some(MergeDifference::GuestsIgnoreFile),
             _ if self.concurrent_change(name).is_some_and(|theirs| theirs != FileVersion::Absent) => {
                 Some(MergeDifference::Conflict)
             }
@@ -354,6 +361,8 @@ impl<'a> MergePlanner<'a> {
             (self.is_off_limits(&write.path) || (!write.is_present() && is_protected()))
                 .then_some(MergeDifference::Protected)
         });
+        let is_forbidden = !write.is_present() && self.is_guests_ignore_file(&write.path);
+        let obstacle = obstacle.or(is_forbidden.then_some(MergeDifference::GuestsIgnoreFile));
         if let Some(difference) = obstacle {
             self.add_difference(difference, name.to_path()?);
             if difference.is_obstacle() {

@@ -29,6 +29,7 @@ pub(super) enum MergeDifference {
     DeletionsUnknown,
     MaybeCumulative,
     InGit,
+    GuestsIgnoreFile,
     InParent,
     LinkOutside,
     ReplacementUnknown,
@@ -90,6 +91,9 @@ impl MergeDifference {
                  only one job's change was kept. {own_file}"
             ),
             MergeDifference::InGit => format!("changes to .git are never merged: {names}; {fetch}"),
+            MergeDifference::GuestsIgnoreFile => {
+                format!("a job at a neighbour may not change {names}, which decides what neighbours get")
+            }
             MergeDifference::InParent => format!(
                 "jobs wrote {names}, outside their directory. Those files are in {CONFLICTS_DIR}/JOB_ID/{PARENT}. To merge \
                  them, name a directory that contains them with --project=DIR"

@@ -10,8 +10,13 @@ impl QueueHarness {
     fn retry(&mut self, number: JobNumber, files: Option<&str>) -> Result<(), ErrorAnswer> {
         let options =
             literal!(RetryOptions { cancelled: true, slots: Some(4), memory: None, timeout: Some(SECOND * 77) });
-        let retry =
-            RetryRequest { job: JobRef::Id(self.queue.id(number)), options, files: files.map(name), tree: false };
+        let retry = RetryRequest {
+            job: JobRef::Id(self.queue.id(number)),
+            options,
+            files: files.map(name),
+            tree: false,
+            lab_only: false,
+        };
         self.queue.retry(number, &retry, self.now).map(|()| self.collect())
     }
 
