@@ -291,9 +291,10 @@ class Executor(concurrent.futures.Executor):
             self._calls.bridge.require_options(self._job)
             self._calls.set_limit(max_workers)
             merged = None
+            may_leave_lab = bool(neighbours) and not inherit_env and not self._calls.is_local
             if project:
                 root = None if project is True else _expanded(project)[0]
-                merged = MergedFiles(self._calls.bridge, root, *paths[:2], checkpoint, update)
+                merged = MergedFiles(self._calls.bridge, root, *paths[:2], checkpoint, update, may_leave_lab)
                 self._calls.home.root = merged.root
                 if environment := environment or merged.software:
                     file = os.fspath(environment)
@@ -309,7 +310,7 @@ class Executor(concurrent.futures.Executor):
                 self._use(merged)
                 merged.start(self._environment, self._calls.has_own_path)
             elif any(paths) or checkpoint:
-                self._use(Files(self._calls.bridge, *paths, checkpoint, update))
+                self._use(Files(self._calls.bridge, *paths, checkpoint, update, may_leave_lab))
             if self._environment:
                 self._job["NEEDS"] = [need for need in self._job["NEEDS"] if need not in _environment.IMPLIED_NEEDS]
                 self._variables["MUTIRAO_IN_CONDA"] = "1"
@@ -470,7 +471,7 @@ class Executor(concurrent.futures.Executor):
                         mentions.see_shared(text)
                     call.snapshot = project.uploaded
                     call.names_root |= mentions.is_in_shared
-                self._follow_kit()
+                self._keep_private()
                 named: object = None
                 if self._identities and isinstance(self._calls, ResumedCalls):
                     identity = self._identify(self._identities, self._calls, (*whole, _directory()))
@@ -538,10 +539,12 @@ class Executor(concurrent.futures.Executor):
         digest, *former = map(calls.variables.identity, (identity.digest, *identity.former))
         return identity._replace(digest=digest, former=tuple(former))
 
-    def _follow_kit(self) -> None:
-        """Keeps all further calls in the lab once the kit has a withheld file."""
-        if self._withholds_files and not self._kit.may_leave_lab:
-            self._job["LAB_ONLY"] = True
+    def _keep_private(self) -> None:
+        """Keeps all further calls in the lab once the kit has a withheld file, or the user's files have a private one."""
+        if "LAB_ONLY" not in self._job:
+            files = self._calls.files
+            if self._withholds_files and not self._kit.may_leave_lab or files and files.has_private_file():
+                self._job["LAB_ONLY"] = True
 
     def map(
         self,

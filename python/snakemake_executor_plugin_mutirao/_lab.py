@@ -159,7 +159,9 @@ class Lab:
         inputs = [f"./{path}" for path in step.inputs if step.inputs.isdisjoint(map(str, Path(path).parents))]
         in_place = sorted({*step.in_place, *probes})
         project = {"BASE": os.getcwd(), "INPUT": [str(step.directory), *inputs], "DATASET": in_place}
-        uploaded = self._ask({"TASK": "UPLOAD", "PATHS": [], "WITH": base["SET"], "PROJECT": project})
+        upload = {"TASK": "UPLOAD", "PATHS": [], "WITH": base["SET"], "PROJECT": project}
+        uploaded = self._ask({**upload, "NEIGHBOURS": not (request["LAB_ONLY"] or request["LOCAL"])})
+        request["LAB_ONLY"] |= "LAB_ONLY" in uploaded
         request["FILES"] = uploaded["SET"]
         params.update(uploaded["PARAMS"], datasets=list(map(os.path.basename, shared)))
 

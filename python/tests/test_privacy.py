@@ -124,8 +124,31 @@ def test_commands_send_a_neighbour_only_what_is_named(labs: Labs, program: str) 
     run(program, "submit", "--wait", "--input=job.sh", "--input=plain.txt", "--", "sh", "job.sh")
     run(program, "each", "--input=job.sh", "--input=plain.txt", "sh job.sh {}", ":::", "a", "b")
     assert labs.found_at_neighbour() == {"plain.txt"}
-    run(program, "each", "--input=.", "sh job.sh {}", ":::", "a")
-    assert labs.found_at_neighbour() == {"plain.txt", *SECRETS} - {"excluded.txt"}
+    whole = [program, "each", "--input=.", "sh job.sh {}", ":::", "a"]
+    refused = subprocess.run(whole, capture_output=True, text=True)
+    assert refused.returncode == 1 and "which has no worker" in refused.stderr
+    assert labs.found_at_neighbour() == {"plain.txt"}
+    write({".mutiraoignore": "excluded*\n/linked.txt\n/credentials.json\n!/login.ini\n"})
+    run(*whole)
+    assert labs.found_at_neighbour() == {"plain.txt", "ignored.txt", "login.ini", "far/notes.txt"}
+
+
+@pytest.mark.parametrize("files", ["input='data'", "dataset='data'", "project=True"])
+def test_calls_stay_in_the_lab_once_their_files_have_a_private_one(labs: Labs, files: str) -> None:
+    write({"data/plain.txt": labs.text("plain.txt")})
+    code = f"""
+import mutirao, os, time
+pool = mutirao.Executor({files})
+pool.submit(abs, 1).result()
+open('data/.env', 'w').write({labs.text("env")!r})
+list(pool.map(time.sleep, [0.5] * 6))
+"""
+    refused = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+    assert refused.returncode == 1 and "which has no worker" in refused.stderr
+    labs.add_own_worker()
+    Path("data/.env").unlink()
+    assert run(sys.executable, "-c", code).count('"data/.env" may hold credentials') == 1
+    assert labs.found_at_neighbour() == {"plain.txt"}
 
 
 def test_calls_send_a_neighbour_no_withheld_file_of_their_modules(labs: Labs) -> None:
@@ -207,6 +230,14 @@ def test_steps_that_mention_or_use_a_withheld_file_do_not_take_it_to_a_neighbour
     assert snakemake(snakefile, *rules, "ordinary") == sorted(rules)
     assert Path("out/computed").read_text() == labs.text("login.ini")
     assert labs.found_at_neighbour() == {"plain.txt", "declared"}
+
+
+@needs_snakemake
+def test_a_declared_directory_takes_no_private_file_to_a_neighbour(labs: Labs) -> None:
+    write({"closed/.env": labs.text("env"), "open/.hidden": labs.text("hidden")})
+    rule = 'rule {0}:\n  input: "{0}"\n  output: "out/{0}"\n  shell: "ls -A {{input}} > {{output}}"\n'
+    assert snakemake(rule.format("closed") + rule.format("open"), "closed", "open") == ["closed"]
+    assert Path("out/closed").read_text() == ".env\n" and labs.found_at_neighbour() == {"hidden"}
 
 
 @needs_snakemake

@@ -100,6 +100,8 @@ def _send(calls: Calls, waiting: list[tuple[Call, Fields]], uploaded: Future[Fie
         calls.fail(call, _results.failure_of(answer))
     else:
         job["FILES"] = answer["SET"]
+        if "LAB_ONLY" in answer:
+            job["LAB_ONLY"] = True
         params = job["PARAMS"]
         for name, datasets in answer.get("PARAMS", {}).items():
             params[name] = params[name] + datasets if name in params else datasets

@@ -45,6 +45,7 @@ class Files:
         output_dir: str | None,
         checkpoint: list[str],
         update: bool,
+        may_leave_lab: bool,
     ) -> None:
         """Sends the files. Raises `OSError` if one is missing, and `ClusterError` if they cannot be sent."""
         self.has_inputs = bool(inputs) or not all(map(os.path.isabs, datasets))
@@ -65,6 +66,7 @@ class Files:
         self.relocated = functools.lru_cache(1024)(self._relocate)
         self._project = {"BASE": self.base, "INPUT": inputs, "DATASET": datasets, "OUTPUT_DIR": self.output_dir}
         self._update = update
+        self._may_leave_lab = may_leave_lab
         self._due = 0.0
         self._has_told = False
         for path in (*inputs, *datasets):
@@ -98,7 +100,14 @@ class Files:
         self._stamps = stamps
         # Its answer names the set, and has the `PARAMS` for the datasets.
         project = {**self._project, "UPDATE": self._update}
-        self.uploaded = self._bridge.ask({"TASK": "UPLOAD", "PATHS": [], "PROJECT": project})
+        self._upload({"PROJECT": project})
+
+    def _upload(self, fields: Fields) -> None:
+        self.uploaded = self._bridge.ask({"TASK": "UPLOAD", "PATHS": [], "NEIGHBOURS": self._may_leave_lab, **fields})
+
+    def has_private_file(self) -> bool:
+        """Whether the last upload is known to keep its calls in the lab."""
+        return self.uploaded.done() and "LAB_ONLY" in self.uploaded.result()
 
     def _look(self) -> dict[str, object]:
         begun = time.monotonic()

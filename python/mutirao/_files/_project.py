@@ -51,6 +51,7 @@ class MergedFiles(Files):
         datasets: list[str],
         checkpoint: list[str],
         update: bool,
+        may_leave_lab: bool,
     ) -> None:
         """Finds the project, but sends nothing. Raises `OSError` for a missing file, and `ValueError`."""
         for path in (*inputs, *datasets):
@@ -70,6 +71,7 @@ class MergedFiles(Files):
         self.datasets = list(map(os.path.abspath, datasets))
         self._bridge = bridge
         self._checkpoint = checkpoint
+        self._may_leave_lab = may_leave_lab
         self._warnings = _checkpoints.Warnings()
         # The datasets that are read in place.
         self._paths = [os.path.abspath(it) for it in datasets if os.path.isabs(it) or not self._has(it)]
@@ -102,8 +104,7 @@ class MergedFiles(Files):
         self._stamps = self._look()
         self._changes.begin_upload()
         sets = [old.result()["SET"] for old in unused if "SET" in old.result()]
-        snapshot = {**self._settings, "UNUSED": sets}
-        self.uploaded = self._bridge.ask({"TASK": "UPLOAD", "PATHS": [], "SNAPSHOT": snapshot})
+        self._upload({"SNAPSHOT": {**self._settings, "UNUSED": sets}})
         self._snapshots.add(self.uploaded)
 
     def _follow_upload(self) -> None:

@@ -23,7 +23,8 @@ fn a_neighbour_widens_no_permissions_and_its_unexpected_changes_are_named() {
 
     let script =
         "echo job | tee $1 Makefile .envrc new; chmod 777 b; chmod +x $1; rm d/c; mkdir .vscode; touch .vscode/tasks";
-    project.sh(0, &format!("echo '{script}' > run; touch Makefile; chmod 600 b; chmod 644 a"));
+    project
+        .sh(0, &format!("echo '{script}' > run; touch Makefile; chmod 600 b; chmod 644 a; echo !/b > .mutiraoignore"));
     let output = project.sh(0, "$M --neighbours --batch x 'sh run {}' ::: a");
     let warning = r#"warning: jobs that ran at a neighbour changed "Makefile", "b", "d/c", and created the hidden files ".envrc", ".vscode". "#;
     assert_contains(&output, warning);
