@@ -146,7 +146,7 @@ fn is_of_git(path: &Path) -> bool {
     let is_setting = [".gitmodules", ".gitconfig", ".lfsconfig"].iter().any(|name| path.ends_with(name));
     let is_in = |name: &str| path.iter().any(|part| part == name);
     let is_bare = path.ends_with("config") && path.with_file_name("HEAD").exists();
-    is_setting || is_bare || is_in(".git") && !is_in("hooks")
+    is_setting || is_bare || is_in(".git") && !is_in("hooks") && !is_in("objects")
 }
 
 /// Whether a file of Git has a password or a token: in a URL, an HTTP header, a credential helper or a setting.

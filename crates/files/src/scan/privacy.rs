@@ -162,7 +162,7 @@ impl Privacy {
             let is_hidden = entry.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
             let asks_git = own.is_none() && !reasons.contains(&Withheld::GitIgnored);
             let found = [
-                (Withheld::Restricted, stamp.is_some_and(|stamp| self.is_restricted(entry, stamp.mode))),
+                (Withheld::Restricted, stamp.is_some_and(|stamp| self.is_restricted(entry, stamp.mode, &self.root))),
                 (Withheld::Excluded, own.is_ignore()),
                 (Withheld::GitIgnored, asks_git && self.is_git_ignored(entry, is_dir)),
                 (Withheld::Hidden, own.is_none() && is_hidden),
@@ -188,8 +188,9 @@ impl Privacy {
     }
 
     /// Whether an entry with this mode lacks a read permission that most files beside it have. If the user's new files
-    /// get that permission, one file beside or above it is enough, because several secrets may lie together.
-    fn is_restricted(&self, path: &Path, mode: u32) -> bool {
+    /// get that permission, one file beside or above it, up to `top`, is enough, because several secrets may lie
+    /// together.
+    fn is_restricted(&self, path: &Path, mode: u32, top: &Path) -> bool {
         let Some(parent) = path.parent() else { return false };
         READ_BITS.into_iter().filter(|bit| mode & bit == 0).any(|bit| {
             let count_in = |dir: &Path| {
@@ -198,7 +199,7 @@ impl Privacy {
                 (modes.iter().filter(|mode| *mode & bit != 0).count(), modes.len())
             };
             let (readable, all) = count_in(parent);
-            let mut around = parent.ancestors().take_while(|dir| *dir == parent || dir.starts_with(&self.root));
+            let mut around = parent.ancestors().take_while(|dir| *dir == parent || dir.starts_with(top));
             readable > 0 && 2 * readable >= all || mode_of_new_files() & bit != 0 && around.any(|it| count_in(it).0 > 0)
         })
     }
@@ -239,6 +240,9 @@ struct InputDirectory {
     real: PathBuf,
     /// The outermost directory that is less readable than the files around it, unless that is the input or was named.
     restricted: Option<PathBuf>,
+    /// How far up its files are compared with others: to the innermost directory that a `.mutiraoignore` names, or else
+    /// to the top of the project.
+    top: PathBuf,
     /// Whether it is a cache, whose permissions a tool has chosen.
     is_cache: bool,
     /// Whether a tool has chosen the names too, such as mypy's `secrets.meta.json`, or Git's for a branch `fix-token`.
@@ -266,7 +270,7 @@ impl InputPrivacy {
         let name = self.name.join(within);
         let has_name =
             has_credential_name(&name) || real != path && real.strip_prefix(shared).is_ok_and(has_credential_name);
-        let is_restricted = || FileStamp::at(&real).is_ok_and(|stamp| self.is_restricted(&path, &real, stamp.mode));
+        let is_restricted = || self.is_restricted(&path, &real, &dir.top);
         let own = if has_name && !dir.has_derived_names {
             Some(Withheld::Credential)
         } else {
@@ -299,12 +303,12 @@ impl InputPrivacy {
         let is_of_tool = name.iter().any(|part| TOOL_DIRECTORIES.iter().any(|known| part == *known));
         let is_tool_cache = is_cache(&name) || is_of_tool || is_tagged || is_derived;
         let is_cache = above.as_ref().is_some_and(|above| above.is_cache) || is_tool_cache || has_copies;
-        let is_restricted = above.is_some()
-            && !is_cache
-            && FileStamp::at(&real).is_ok_and(|stamp| self.is_restricted(&path, &real, stamp.mode))
-            && !self.is_named(&path, true);
+        let is_named = self.is_named(&path, true);
+        let top = if is_named { &path } else { above.as_ref().map_or(&self.privacy.root, |above| &above.top) };
+        let is_restricted = above.is_some() && !is_cache && !is_named && self.is_restricted(&path, &real, top);
         let found = InputDirectory {
             real,
+            top: top.clone(),
             is_cache,
             has_derived_names: above.as_ref().is_some_and(|it| it.has_derived_names) || is_tool_cache && !has_copies,
             restricted: above.and_then(|above| above.restricted).or(is_restricted.then_some(path)),
@@ -314,8 +318,9 @@ impl InputPrivacy {
     }
 
     /// Compares an entry with the files around it and, if it is behind a link, with those around its `real` path.
-    fn is_restricted(&self, path: &Path, real: &Path, mode: u32) -> bool {
-        self.privacy.is_restricted(path, mode) || real != path && self.privacy.is_restricted(real, mode)
+    fn is_restricted(&self, path: &Path, real: &Path, top: &Path) -> bool {
+        let Ok(FileStamp { mode, .. }) = FileStamp::at(real) else { return false };
+        self.privacy.is_restricted(path, mode, top) || real != path && self.privacy.is_restricted(real, mode, top)
     }
 
     fn is_named(&self, path: &Path, is_dir: bool) -> bool {

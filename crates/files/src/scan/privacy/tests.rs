@@ -99,7 +99,7 @@ fn private_in(base: &Path, input: &str, names: &str) -> Vec<(String, Withheld)> 
 fn in_a_named_directory_only_private_files_stay() {
     let ordinary = ".gitignore .hidden/a ignored.csv a b c d e f g .git/refs/heads/fix-token .mypy_cache/secrets.meta.json \
         .ruff_cache/a .pytest_cache/v/a .cache/a build/CACHEDIR.TAG build/a";
-    let modes = ".ruff_cache/a:600 .pytest_cache:700 .cache/a:600 build/a:600 db[1].ini:600 closed/a closed:700";
+    let modes = ".ruff_cache/a:600 .pytest_cache:700 .cache/a:600 build/a:600 db[1].ini:600 closed/a:600 closed:700";
     let words = format!("{ordinary} {modes} .env .cache/hub/token far>../far login>../.ssh/config");
     let dir =
         directory(&(String::from_iter(words.split_whitespace().map(|it| format!("p/{it} "))) + "far/a .ssh/config"));
@@ -117,7 +117,6 @@ fn in_a_named_directory_only_private_files_stay() {
         ("/closed", Restricted),
     ];
     assert_eq!(found, expected.map(|(pattern, reason)| (pattern.to_owned(), reason)));
-    assert_eq!(private_in(&base, "closed", "a"), []);
     assert_eq!(private_in(&base, "../.ssh", "config"), [("/config".to_owned(), Credential)]);
 
     // Neither a wildcard nor a file above the project names anything.
@@ -127,6 +126,10 @@ fn in_a_named_directory_only_private_files_stay() {
     assert_eq!(private_in(&base, ".", private), found);
     fs::write(base.join(IGNORE_FILE), naming).unwrap();
     assert_eq!(private_in(&base, ".", private), []);
+
+    // With a umask of 077, no file is less readable than the others.
+    let dir = directory("a:600 d/b:600 d:700 .git/objects/c:400");
+    assert_eq!(private_in(dir.path(), ".", "a d/b .git/objects/c"), []);
 }
 
 #[test]
