@@ -104,6 +104,9 @@ for role in $roles; do
     fi
 done
 cmp -s -- "$program" $installed || put "$program" $installed 755 root
+if [ -f /etc/mutirao.toml ] && ! grep -q '^ *\(secret-file\|insecure\|tls-ca\) *=' /etc/mutirao.toml; then
+    echo "/etc/mutirao.toml has no secret, so the master neither takes commands from you nor gives them to mutirao-worker. See 'Adding a secret to the units' in docs/operations.md."
+fi
 
 systemctl daemon-reload
 # All at once, so that a worker starts after its master. Failures are reported below.

@@ -96,11 +96,16 @@ def masters(program):
         nodes.directory.chmod(0o755)
         nodes.program = shutil.copy(program, nodes.directory)
         found = {}
+        # Without a secret, a master gives commands only to workers of its own account.
+        secret = nodes.directory / "secret"
+        subprocess.run([program, "admin", "secret", secret], check=True)
+        token = subprocess.check_output([program, "admin", "token", f"--secret-file={secret}", "--role=worker"], text=True)
         for has_own_path in (True, False):
-            found[has_own_path] = master = nodes.master(f"master-{has_own_path}")
+            found[has_own_path] = master = nodes.master(f"master-{has_own_path}", f"--secret-file={secret}")
             (home := nodes.directory / f"worker-{has_own_path}").mkdir()
             os.chown(home, 65534, 65534)
             env = {"PATH": "/usr/bin:/bin", "HOME": home, "MUTIRAO_NO_OWN_PATH": int(not has_own_path)}
+            env["NODE_TOKEN"] = token.strip()
             other = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
             nodes.worker(master, home.name, "--slots=2", env=env, through=other)
         yield found
@@ -109,6 +114,7 @@ def masters(program):
 @pytest.fixture(params=[True, False], ids=["own-path", "plain"])
 def has_own_path(request, isolation, masters, monkeypatch):
     monkeypatch.setenv("NODE_TO", masters[request.param].address)
+    monkeypatch.setenv("NODE_SECRET_FILE", str(masters[request.param].home.parent / "secret"))
     return request.param
 
 

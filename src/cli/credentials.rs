@@ -58,6 +58,10 @@ pub(crate) struct CredentialArgs {
     #[arg(skip)]
     asked: Vec<Address>,
 
+    /// The address that the command asks because it was given none.
+    #[arg(skip)]
+    assumed: Option<Address>,
+
     /// Whether the command may contact a server that is not one of our masters, such as a student's program. Such a
     /// server must receive only the command's own requests, so it is not probed to see whether it belongs to the lab.
     #[arg(skip)]
@@ -91,6 +95,7 @@ impl CredentialArgs {
         Some(CredentialArgs {
             typed,
             asked: node_args::target_addresses(matches),
+            assumed: node_args::assumed_address(matches),
             ..CredentialArgs::from_arg_matches(matches).ok()?
         })
     }
@@ -106,6 +111,9 @@ impl CredentialArgs {
         check(self.tls_cert.is_none() || self.tls_ca.is_some(), || {
             "--tls-cert needs --tls-ca, to check the certificate of the node".to_owned()
         })?;
+        if let Some(address) = self.assumed.take() {
+            mutirao_client::connection::assume_address(address);
+        }
         // Set up a logger for expiry warnings: these commands have no log of their own.
         let _: Result<(), log::SetLoggerError> = env_logger::Builder::new()
             .filter_module(expiry::LOG, log::LevelFilter::Warn)

@@ -93,9 +93,7 @@ impl FromArgMatches for ToArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<ToArgs, clap::Error> {
         let TypedTo { to, patience: timeout } = TypedTo::from_arg_matches(matches)?;
         let named = AddressList(to.into_iter().flat_map(|named| named.0).collect());
-        let is_default =
-            matches.try_contains_id("to").is_ok() && matches.value_source("to") == Some(ValueSource::DefaultValue);
-        let is_fallback = is_default && !super::lab::stored::is_default_target();
+        let is_fallback = is_fallback(matches);
         Ok(ToArgs { is_explicit: is_explicit(matches, "to"), is_fallback, ..ToArgs::new(named, timeout) })
     }
 
@@ -204,16 +202,33 @@ fn leading_address(words: &[String], is_call: bool, has_to: bool) -> Option<Addr
 
 /// The masters that a command targets, whether given by `--to` or positionally.
 pub(super) fn target_addresses(matches: &ArgMatches) -> Vec<Address> {
+    let to = matches.try_get_many::<AddressList>("to").ok().flatten().into_iter().flatten();
+    match positional_addresses(matches) {
+        Some(named) if !is_explicit(matches, "to") => named.0,
+        _ => to.flat_map(|named| named.0.clone()).collect(),
+    }
+}
+
+/// The built-in default address, if the command targets it because nothing names a master.
+pub(super) fn assumed_address(matches: &ArgMatches) -> Option<Address> {
+    let is_assumed = is_fallback(matches) && positional_addresses(matches).is_none();
+    target_addresses(matches).pop().filter(|address| is_assumed && address.to_string() == DEFAULT_NODE)
+}
+
+/// Whether `--to` has its built-in default.
+fn is_fallback(matches: &ArgMatches) -> bool {
+    let is_default =
+        matches.try_contains_id("to").is_ok() && matches.value_source("to") == Some(ValueSource::DefaultValue);
+    is_default && !super::lab::stored::is_default_target()
+}
+
+fn positional_addresses(matches: &ArgMatches) -> Option<AddressList> {
     let leading = |id, is_call| {
         let words: Vec<String> = matches.try_get_many::<String>(id).ok()??.cloned().collect();
         leading_address(&words, is_call, false)
     };
     let address = matches.try_get_raw("address").ok().flatten().and_then(|mut raw| raw.next()?.to_str()?.parse().ok());
-    let to = matches.try_get_many::<AddressList>("to").ok().flatten().into_iter().flatten();
-    match address.or_else(|| leading("words", true)).or_else(|| leading("lines", false)) {
-        Some(named) if !is_explicit(matches, "to") => named.0,
-        _ => to.flat_map(|named| named.0.clone()).collect(),
-    }
+    address.or_else(|| leading("words", true)).or_else(|| leading("lines", false))
 }
 
 fn is_explicit(matches: &ArgMatches, id: &str) -> bool {

@@ -3,6 +3,8 @@
 //! Each ignored test states its prerequisites, or that it is slow or in the extended suite; `.ci/run` runs these tests.
 //! Other slow tests are in `tests/slow`, and tests that need namespaces or mounts are in `tests/root`.
 
+#[cfg(target_os = "linux")]
+mod accounts;
 mod admin;
 mod app;
 #[cfg(unix)]

@@ -16,6 +16,8 @@ pub struct TokenAuthority {
     pub secret: Option<Secret>,
     /// Whether this is a worker that has a token in place of the secret.
     pub has_token: bool,
+    /// Whether callers need no token, but only those of this node's account have all rights.
+    pub checks_accounts: bool,
     pub revoked: Revocations,
 }
 

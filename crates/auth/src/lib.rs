@@ -14,9 +14,11 @@
 //!   authority    decides whether a token is currently accepted
 //!   rights       what a caller may do
 //!   challenge    two nodes prove to each other that they know a key, without sending it
+//!   account_key  proves a local account to a node without a secret
 //!   revocations  tokens that are no longer accepted
 //! ```
 
+mod account_key;
 mod authority;
 mod challenge;
 mod hs256;
@@ -31,12 +33,13 @@ mod token;
 mod user;
 
 pub use authority::{REVOKED_TOKEN, TokenAuthority};
+pub use account_key::AccountKey;
 pub use challenge::{Challenge, ProofSide};
 pub use challenge::{is_marked, marked_nonce, unsigned};
 use mutirao_wire::{ErrorAnswer, ErrorCode};
 pub use neighbour::{AnyClaims, NeighbourClaims};
 pub use revocations::Revocations;
-pub use rights::{Rights, patterns_allow};
+pub use rights::{Rights, is_command_service, other_account_error, patterns_allow};
 pub use rotation::read_keys;
 pub use seal::SEAL_OVERHEAD;
 pub use secret::{Secret, SecretError, SecretKey};

@@ -174,7 +174,12 @@ mod tests {
     use crate::{Revocations, Rights, TokenAuthority, inspect};
 
     fn authority() -> TokenAuthority {
-        TokenAuthority { secret: Secret::new([b'a'; 32]).ok(), has_token: false, revoked: Revocations::default() }
+        TokenAuthority {
+            secret: Secret::new([b'a'; 32]).ok(),
+            has_token: false,
+            checks_accounts: false,
+            revoked: Revocations::default(),
+        }
     }
 
     #[test]

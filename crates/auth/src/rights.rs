@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use mutirao_wire::expiry::CredentialLifetime;
+use mutirao_wire::files::WRAPPER_SERVICE;
 use mutirao_wire::message_text::for_display::TLS_ONLY;
 use mutirao_wire::{ErrorAnswer, Permission, is_valid_name};
 
@@ -17,6 +18,9 @@ pub enum Rights {
     Unencrypted,
     /// The caller's address is in `--allow-open`. It may do everything except run commands and manage tokens.
     Open,
+    /// This node has no secret and serves only its own machine, and the peer is not known to belong to its account. It
+    /// has every permission, but not for commands, apps and files.
+    OtherAccount,
     /// The caller has presented a token.
     Token(Arc<Claims>),
     /// The caller has a token with the role `user`. It has no general permissions, but may send some requests about
@@ -25,7 +29,7 @@ pub enum Rights {
     /// The peer is a master of another cluster. It has no general permissions, but may exchange heartbeats and `SLOTS`.
     /// `None` if this node opened the connection, using a token issued by that cluster.
     Neighbour(Option<Arc<NeighbourClaims>>),
-    /// Full access: the caller has proved that it knows the secret, or this node has none.
+    /// Full access: the caller has proved that it knows the secret, or this node has none and trusts it.
     All,
 }
 
@@ -66,7 +70,7 @@ impl Rights {
         match self {
             _ if permission == Permission::Public => true,
             Rights::Anonymous | Rights::Unencrypted | Rights::Neighbour(_) | Rights::User(_) => false,
-            Rights::Open | Rights::All => true,
+            Rights::Open | Rights::OtherAccount | Rights::All => true,
             Rights::Token(claims) => match claims.role {
                 TokenRole::Admin => permission != Permission::Node,
                 TokenRole::Client => matches!(permission, Permission::Read | Permission::Submit),
@@ -106,6 +110,11 @@ impl Rights {
         })
     }
 
+    /// Checks that the caller may use file sets by their names, which do not say whose jobs the files belong to.
+    pub fn require_files(&self) -> Result<(), ErrorAnswer> {
+        if *self == Rights::OtherAccount { Err(other_account_error()) } else { Ok(()) }
+    }
+
     /// Whether the caller may use any method, commands included.
     pub fn has_all_methods(&self) -> bool {
         *self == Rights::All || self.claims().is_some_and(|it| it.role == TokenRole::Admin && it.methods.is_empty())
@@ -132,6 +141,7 @@ impl Rights {
             {
                 self.require(Permission::Submit)
             }
+            (Rights::OtherAccount, _) if is_command_service(service) => Err(other_account_error()),
             (Rights::Open, _) if service == "shell" => {
                 Err(unauthorized("shell commands need a token, even with --allow-open"))
             }
@@ -143,6 +153,20 @@ impl Rights {
             _ => Ok(()),
         }
     }
+}
+
+/// Whether a job or call of this service may run a command: `shell`, or the wrapper of assignments with files.
+pub fn is_command_service(service: &str) -> bool {
+    matches!(service, "shell" | WRAPPER_SERVICE)
+}
+
+/// The error for a request that [`Rights::OtherAccount`] does not allow.
+pub fn other_account_error() -> ErrorAnswer {
+    forbidden(
+        "without a secret, this node serves commands, apps, their records and files only to the account that runs it, \
+         and not through a proxy. Use that account, start a cluster of your own with `mutirao up`, or give the node \
+         --secret-file and use a token",
+    )
 }
 
 /// Whether the token allows the method `name` or, if `name` is a pattern, every method that it matches.

@@ -404,8 +404,16 @@ fn storage_config(security: &Security) -> StorageConfig {
 
 /// Binds the node's listening port.
 pub fn listen(bind: SocketAddr) -> Result<Listener, StartError> {
-    Listener::bind(bind)
-        .map_err(|error| if error.is_port_taken() { StartError::PortTaken(error) } else { StartError::Bind(error) })
+    Listener::bind_for_node(bind).map_err(bind_error)
+}
+
+/// Like [`listen`], for a server that is not a node.
+pub fn listen_as_server(bind: SocketAddr) -> Result<Listener, StartError> {
+    Listener::bind(bind).map_err(bind_error)
+}
+
+fn bind_error(error: BindError) -> StartError {
+    if error.is_port_taken() { StartError::PortTaken(error) } else { StartError::Bind(error) }
 }
 
 fn port_remedy(error: &BindError) -> &'static str {

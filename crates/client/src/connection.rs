@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::bounded;
 use mutirao_os::PROGRAM;
+use mutirao_transport::account::ListenerAccount;
 use mutirao_transport::blocking::{BlockingStream, MIN_TIMEOUT, is_timeout};
 use mutirao_wire as wire;
 use mutirao_wire::{Address, Body, Capability, ErrorAnswer, ErrorCode, Host};
@@ -52,6 +53,15 @@ static ADVICE: OnceLock<(Vec<String>, String)> = OnceLock::new();
 /// Adds `advice` to this process's errors about failing to connect to one of these addresses. Only the first call counts.
 pub fn advise_if_unreachable(addresses: Vec<String>, advice: String) {
     ADVICE.get_or_init(|| (addresses, advice));
+}
+
+/// The address that this process uses because it was given none.
+static ASSUMED: OnceLock<Address> = OnceLock::new();
+
+/// Says that nobody has named `address`, so that a master there is used only if it is this account's, or proves that it
+/// fits the connection's credentials. Only the first call counts.
+pub fn assume_address(address: Address) {
+    ASSUMED.get_or_init(|| address);
 }
 
 fn advice_for(address: &Address) -> Option<String> {
@@ -100,6 +110,13 @@ pub enum ConnectionError {
     /// The node does not accept the token. The request was not sent.
     #[error("{}", refusal(.0, .1))]
     Login(Address, Box<ErrorAnswer>),
+    /// The address was not given by the user, and the program there belongs to another account. Nothing was sent.
+    #[error(
+        "the program at {0} belongs to another account, so nothing was sent; `{PROGRAM} up` starts a cluster of your \
+         own, and --to {0} uses that one"
+    )]
+    #[doc(hidden)]
+    OtherAccount(Address),
     /// The master is too old for this option of the job. The job was not sent.
     #[error(
         "the master at {0} has an older version, which does not know {1}, so the job was not sent; upgrade that master, or name a newer one"
@@ -116,7 +133,14 @@ impl ConnectionError {
     /// Whether no connection was made, so that nothing was sent.
     #[doc(hidden)]
     pub fn is_unreachable(&self) -> bool {
-        matches!(self, Self::UnknownHost(..) | Self::NobodyListens(_) | Self::NoConnection(..) | Self::Connect(..))
+        matches!(
+            self,
+            Self::UnknownHost(..)
+                | Self::NobodyListens(_)
+                | Self::NoConnection(..)
+                | Self::Connect(..)
+                | Self::OtherAccount(_)
+        )
     }
 }
 
@@ -155,6 +179,8 @@ struct OpenStream {
     closed_mid_line: bool,
     /// When this connection was first found to be silent although the peer answers on new connections.
     stalled_since: Option<Instant>,
+    /// Whether the peer belongs to another account and was not chosen, so that it must prove the token's secret.
+    is_stranger: bool,
 }
 
 impl Connection {
@@ -432,8 +458,17 @@ impl Connection {
             // If this fails, the node just takes longer to notice that the connection was closed.
             let _: io::Result<()> = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
         }
-        let stream =
-            BlockingStream::new(stream, None).secure(self.credentials.certificates.as_ref(), &address.host, timeout);
+        let mut stream = BlockingStream::new(stream, None);
+        let account = stream.introduce().map_err(|error| ConnectionError::Connect(address.clone(), error))?;
+        if account == ListenerAccount::Own && self.credentials.login.is_none() {
+            self.masters.on_own_account(&address);
+        }
+        let is_stranger =
+            account == ListenerAccount::Other && self.credentials.certificates.is_none() && !self.was_given();
+        if is_stranger && self.credentials.login.is_none() {
+            return Err(ConnectionError::OtherAccount(address));
+        }
+        let stream = stream.secure(self.credentials.certificates.as_ref(), &address.host, timeout);
         let stream = stream.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => ConnectionError::Tls(address.clone(), error),
             _ if is_timeout(&error) => ConnectionError::NoAnswer(address.clone(), timeout),
@@ -449,8 +484,14 @@ impl Connection {
             is_probe_pending: false,
             closed_mid_line: false,
             stalled_since: None,
+            is_stranger,
         });
         Ok(())
+    }
+
+    /// Whether the user has chosen this address, or one of another account through which it was discovered.
+    fn was_given(&self) -> bool {
+        ASSUMED.get() != Some(&self.address) && !self.masters.is_discovered_by_own_account(&self.address)
     }
 }
 

@@ -4,10 +4,12 @@
 //! A job is on the master that accepted it, and may have a replica on another. So one master not knowing a job proves
 //! nothing; [`KnownMasters::possible_holders`] decides when a job is really gone.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mutirao_transport::account;
 use mutirao_wire::{
     Address, AddressError, Body, Capability, HelloAnswer, JobRef, NodeEntry, NodesAnswer, NodesQuery, Presence, Role,
     ServerId, Status,
@@ -49,6 +51,9 @@ struct KnownMastersState {
     cluster: Option<Presence>,
     /// Whether any master has reported that the cluster has a secret.
     is_protected: bool,
+    /// Whether a named master was reached without a token and belongs to this account. Its peers of other accounts are
+    /// then not masters of the user's cluster.
+    is_own_account: bool,
     /// When discovery last ran.
     discovered_at: Option<Instant>,
     /// The latest reasons for waiting that were shown to the user, with their digits removed.
@@ -82,7 +87,10 @@ impl KnownMastersState {
         let address =
             if is_on_same_host { Address { host: from.host.clone(), ..entry.address } } else { entry.address };
         let is_alive = entry.status == Status::Alive;
-        if let Some(master) = self.find_mut(&address) {
+        let is_other_account = |socket: SocketAddr| socket.ip().is_loopback() && !account::is_own_listener(socket);
+        if self.is_own_account && is_alive && address.socket().is_some_and(is_other_account) {
+            self.masters.retain(|master| master.is_named || master.address != address);
+        } else if let Some(master) = self.find_mut(&address) {
             if is_alive || master.id.is_none() {
                 master.id = entry.server_id;
             }
@@ -148,6 +156,17 @@ impl KnownMasters {
     /// Whether this address was discovered through another master, rather than given by the user.
     pub(crate) fn is_discovered(&self, address: &Address) -> bool {
         self.state().find_mut(address).is_some_and(|master| !master.is_named)
+    }
+
+    /// Records that the master at this address, which needs no token, belongs to this account.
+    pub(crate) fn on_own_account(&self, address: &Address) {
+        let mut known = self.state();
+        known.is_own_account |= known.find_mut(address).is_some_and(|master| master.is_named);
+    }
+
+    /// Whether this address was discovered through a master of this account.
+    pub(crate) fn is_discovered_by_own_account(&self, address: &Address) -> bool {
+        self.is_discovered(address) && self.state().is_own_account
     }
 
     /// Whether discovery has succeeded at least once.

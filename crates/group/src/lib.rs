@@ -9,7 +9,7 @@ pub mod group;
 mod ledger;
 
 pub use group::{AgreementConfig, GroupStanding, GroupView};
-pub use ledger::{HeldLease, is_reserved};
+pub use ledger::{HeldLease, is_reserved, may_hold_apps};
 
 /// Reads a numeric test setting, such as a seed, from the environment. Panics if the value is not a number.
 #[cfg(test)]

@@ -1,15 +1,20 @@
 //! The dashboard's routes. A worker has no view of the cluster, so it redirects to its master.
 
+use mutirao_auth::Rights;
 use mutirao_wire::{ErrorCode, Role};
 
 use super::answers::AnswerFormat;
 use super::context::{HandlerResult, RequestContext, RouteAction, respond};
-use super::{PendingAction, Response, documents};
+use super::{PendingAction, Response, documents, refuse_dashboard};
 
 /// Serves the dashboard page. `better` is the URL of a less busy node, if there is one. The page links to it rather
 /// than redirecting, because the user asked to see this node.
 pub(super) fn page(context: &RequestContext<'_>, better: Option<&str>) -> HandlerResult {
     require_master(context)?;
+    // A browser sends a password to all paths only if this page has asked for it.
+    if context.caller.rights == Rights::OtherAccount && context.view.node.has_commands() {
+        return Err(refuse_dashboard(context.view));
+    }
     // No escaping is needed, because addresses cannot contain HTML special characters.
     let notice = better.map(|url| format!(r#"This node is busy. <a href="{url}/">{url}</a> has less to do."#));
     respond(documents::dashboard(&notice.unwrap_or_default()))

@@ -130,6 +130,9 @@ pub(super) fn handle_set(context: &mut RequestContext<'_>) -> HandlerResult {
     let RequestContext { head, caller, view, arguments: [set, _], .. } = *context;
     let id = ServiceName::new(set).ok_or_else(|| invalid("set", set, ID_FORM))?;
     let id = caller.rights.user().map_or(Ok(id), |user| user.stored_set(set))?;
+    if !has_ticket(head, set, caller, view) {
+        caller.rights.require_files()?;
+    }
     if folder(head).is_some() && !caller.rights.has_all_methods() && !has_ticket(head, set, caller, view) {
         return Err(
             forbidden("only nodes may send the File-Folder header; the outputs of a job are under /results").into()
@@ -269,6 +272,7 @@ pub(super) fn handle_inputs(context: &mut RequestContext<'_>) -> HandlerResult {
 }
 
 pub(super) fn backup(context: &mut RequestContext<'_>) -> HandlerResult {
+    context.caller.rights.require_files()?;
     require_master(context.view, "a worker has no state to back up; back up its master instead")?;
     if context.head.method == "HEAD" {
         return Err(Response::refusal(405, "`/backup` allows only GET").with_header("Allow", "GET"));

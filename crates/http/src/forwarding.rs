@@ -32,6 +32,8 @@ pub struct ForwardedRequest {
     /// How long the master may wait for services.
     pub timeout: Duration,
     pub caller: IpAddr,
+    /// Whether the caller lacks rights here because of its account.
+    pub is_other_account: bool,
     /// Whether the caller has used TLS.
     pub is_encrypted: bool,
     /// Whether the caller presented a token, valid or not.
@@ -81,6 +83,7 @@ pub(super) fn request(route: &HttpRoute, context: &RequestContext<'_>) -> Option
         body: context.body.to_vec(),
         timeout: timeout.unwrap_or(DEFAULT_CALL).min(MAX_CALL),
         caller: caller.ip,
+        is_other_account: caller.rights == Rights::OtherAccount,
         is_encrypted: caller.encrypted,
         has_token: head.field("authorization").is_some(),
     })

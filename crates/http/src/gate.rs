@@ -20,7 +20,7 @@ pub struct ProxyGate(TokenAuthority);
 
 impl ProxyGate {
     pub fn new(secret: Option<Secret>) -> ProxyGate {
-        ProxyGate(TokenAuthority { secret, has_token: false, revoked: Revocations::default() })
+        ProxyGate(TokenAuthority { secret, has_token: false, checks_accounts: false, revoked: Revocations::default() })
     }
 
     /// Whether callers need a token.
@@ -43,11 +43,17 @@ impl ProxyGate {
     }
 }
 
+/// Whether a request has come through a proxy, so that the connection says nothing about its sender.
+pub(super) fn is_forwarded(head: &Head<'_>) -> bool {
+    let starts_with =
+        |name: &str, start: &str| name.get(..start.len()).is_some_and(|it| it.eq_ignore_ascii_case(start));
+    head.fields.iter().any(|field| FORWARDING_HEADERS.iter().any(|start| starts_with(field.name, start)))
+}
+
 fn admit_local(head: &Head<'_>, peer: IpAddr) -> Result<(), Response> {
-    let mut names = head.fields.iter().map(|field| field.name.to_ascii_lowercase());
     let cause = if !peer.to_canonical().is_loopback() {
         "does not come from a loopback address"
-    } else if names.any(|name| FORWARDING_HEADERS.iter().any(|start| name.starts_with(start))) {
+    } else if is_forwarded(head) {
         "came through another proxy"
     } else if AllowedSites::default().check_host(head).is_err() {
         "names a host other than localhost or an IP address"

@@ -49,7 +49,7 @@ pub(crate) use documents::dashboard;
 pub use documents::{asset, proxy_page};
 pub use files::{FileOperation, FileRequest, dependencies_of, outputs_of};
 pub use forwarding::ForwardedRequest;
-use mutirao_auth::TokenAuthority;
+use mutirao_auth::{AccountKey, TokenAuthority};
 use mutirao_core::CoreView;
 use mutirao_wire::time::Time;
 pub use response::{JSON, Response, ResponseOptions, reason};
@@ -57,6 +57,7 @@ pub(crate) use servers::ServerRegistry;
 pub use servers::{PollResult, ServerRegistration};
 pub use session::{HttpCaller, HttpSession, PendingAction};
 pub use tasks::MAX_RELAYED_WAIT;
+pub use tokens::refuse_dashboard;
 
 /// The state shared by all HTTP connections of a node.
 #[derive(Default)]
@@ -81,6 +82,8 @@ impl Api {
 #[derive(Clone, Copy)]
 pub struct NodeView<'a> {
     pub node: CoreView<'a>,
+    /// The key with which callers prove their account, on a system that does not name the owners of sockets.
+    pub account_key: Option<&'a AccountKey>,
     pub authority: &'a TokenAuthority,
     /// The key that signs the transfer tokens which this master gives to workers.
     pub transfer_key: Option<&'a mutirao_auth::Secret>,

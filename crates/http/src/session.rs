@@ -34,6 +34,8 @@ pub struct HttpCaller {
     pub(super) encrypted: bool,
     /// The client's rights without a token.
     pub(super) basic_rights: Rights,
+    /// Whether the client has presented a certificate, which identifies it instead of its account.
+    pub has_certificate: bool,
     /// The rights of the current request.
     pub rights: Rights,
     /// The token from which `rights` were derived. It is cached because clients resend it, and comparing is cheaper
@@ -43,7 +45,15 @@ pub struct HttpCaller {
 
 impl HttpCaller {
     pub fn new(ip: IpAddr, local: SocketAddr, encrypted: bool, rights: Rights) -> HttpCaller {
-        HttpCaller { ip, local, encrypted, basic_rights: rights.clone(), rights, credential: None }
+        HttpCaller {
+            ip,
+            local,
+            encrypted,
+            basic_rights: rights.clone(),
+            has_certificate: false,
+            rights,
+            credential: None,
+        }
     }
 
     /// The base URL of a node, with the scheme that this caller uses.
@@ -344,7 +354,7 @@ impl CurrentRequest {
         tokens::authenticate(caller, head, view)?;
         // Guard against DNS rebinding. The check is not needed with a token or TLS: an attacker's page has neither a
         // token nor a certificate for its host name.
-        if !caller.encrypted && matches!(caller.rights, Rights::All | Rights::Open) {
+        if !caller.encrypted && matches!(caller.rights, Rights::All | Rights::Open | Rights::OtherAccount) {
             api.sites.check_host(head)?;
         }
         let Some((number, arguments)) = found else {

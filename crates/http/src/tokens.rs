@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use mutirao_auth::{AnyClaims, Claims, Rights, Secret, TokenError, TokenRequest, TokenRole, forbidden, unauthorized};
+use mutirao_auth::{
+    AnyClaims, Claims, Rights, Secret, TokenError, TokenRequest, TokenRole, forbidden, other_account_error,
+    unauthorized,
+};
 use mutirao_http_framing::Head;
 use mutirao_wire::{Auth, Body, ErrorAnswer, ErrorCode, Permission, ServerId, Token};
 use serde::Deserialize;
@@ -28,6 +31,9 @@ pub(super) fn authenticate(caller: &mut HttpCaller, head: &Head<'_>, view: NodeV
     }
     caller.rights = caller.basic_rights.clone();
     caller.credential = None;
+    if view.authority.checks_accounts && !caller.has_certificate {
+        identify_account(caller, head, view);
+    }
     if let Some(presented) = presented {
         let token = parse_authorization(presented)
             .ok_or_else(|| unauthorized("Authorization is invalid; expected `Bearer TOKEN`"));
@@ -35,6 +41,27 @@ pub(super) fn authenticate(caller: &mut HttpCaller, head: &Head<'_>, view: NodeV
         caller.credential = Some(Token::new(presented));
     }
     Ok(())
+}
+
+/// Corrects the rights that the account of a connection gives to one of its requests. A proxy speaks for others, and a
+/// browser or curl can present the node's account key only as a token.
+fn identify_account(caller: &mut HttpCaller, head: &Head<'_>, view: NodeView<'_>) {
+    let has_key = || {
+        let token = head.field("authorization").and_then(parse_authorization);
+        view.account_key.zip(token).is_some_and(|(key, token)| key.matches(token.expose().as_bytes()))
+    };
+    if matches!(caller.rights, Rights::All | Rights::OtherAccount) {
+        let is_own = (caller.rights == Rights::All && !super::gate::is_forwarded(head)) || has_key();
+        caller.rights = if is_own { Rights::All } else { Rights::OtherAccount };
+    }
+}
+
+/// The refusal of the dashboard to another account. If the node has an account key, a browser asks for it.
+pub fn refuse_dashboard(view: NodeView<'_>) -> Response {
+    let Some(key) = view.account_key else { return other_account_error().into() };
+    let detail = format!("the dashboard shows commands, so enter the key in {} as the password", key.path().display());
+    Response::from(unauthorized(detail))
+        .with_header("WWW-Authenticate", "Basic realm=\"Enter the key as the password\"")
 }
 
 /// A bearer token, or the password of basic authentication.

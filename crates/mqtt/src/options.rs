@@ -98,6 +98,12 @@ impl MqttOptions {
             forget: raw.forget.unwrap_or(Duration::from_secs(24 * 3600)),
         }))
     }
+
+    /// Whether publishers may run commands.
+    pub fn allows_commands(&self) -> bool {
+        let mut patterns = self.rights.iter().filter_map(Rights::claims).flat_map(|claims| &claims.methods);
+        patterns.any(|pattern| pattern.starts_with("shell."))
+    }
 }
 
 fn parse_broker(url: &str, raw: &RawMqttOptions) -> Result<BrokerConfig, OptionError> {

@@ -101,6 +101,8 @@ pub struct OpenLink {
     /// The id of the native peer, learned from its heartbeats. Only set for inbound links; the registry tracks the
     /// peers of outbound links.
     pub peer_id: Option<ServerId>,
+    /// Whether the peer must neither send nor get commands, because it is not known to belong to this node's account.
+    is_other_account: bool,
     /// The number of lines that got no answer.
     ignored_lines: u32,
 }
@@ -115,7 +117,7 @@ pub struct LinkTable {
 
 impl LinkTable {
     pub fn opened(&mut self, link: LinkId, local: SocketAddr, remote: SocketAddr) {
-        self.table.insert(link, OpenLink { local, remote, peer_id: None, ignored_lines: 0 });
+        self.table.insert(link, OpenLink { local, remote, peer_id: None, is_other_account: false, ignored_lines: 0 });
     }
 
     pub fn closed(&mut self, link: LinkId) {
@@ -137,6 +139,21 @@ impl LinkTable {
         if let Some(link) = self.table.get_mut(&link) {
             link.peer_id = Some(peer_id);
         }
+    }
+
+    pub fn set_other_account(&mut self, link: LinkId) {
+        if let Some(link) = self.table.get_mut(&link) {
+            link.is_other_account = true;
+        }
+    }
+
+    pub fn is_other_account(&self, link: LinkId) -> bool {
+        self.get(link).is_some_and(|link| link.is_other_account)
+    }
+
+    /// The links whose peer belongs to another account.
+    pub fn of_other_accounts(&self) -> impl Iterator<Item = LinkId> + '_ {
+        self.table.iter().filter(|(_, link)| link.is_other_account).map(|(id, _)| *id)
     }
 
     /// The inbound links whose peer is a native node.

@@ -207,7 +207,7 @@ impl Transfers<'_> {
             _ if is_replica && (rights.has_all_methods() || self.has_ticket(request, set)) => Ok(name),
             _ if is_replica => return Err(forbidden("only masters may set FOLDER in a file transfer request")),
             Some(user) => user.stored_set(set),
-            None => rights.require(Permission::Submit).map(|()| name),
+            None => rights.require(Permission::Submit).and(rights.require_files()).map(|()| name),
         }
         .map(|name| name.to_string())
         .map_err(to_io_error)

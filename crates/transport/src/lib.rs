@@ -5,10 +5,12 @@
 //!   stream       non-blocking connections, plain or wrapped in a layer
 //!   tls          the TLS layer: certificate loading, verification and renewal
 //!   blocking     blocking connections and an HTTP client, for threads and programs
+//!   account      whether the other end of a connection belongs to this account
 //!   routes       the current addresses of a lab's masters
 //!   token_file   reloads a token file;  expiry: warns before tokens and certificates expire
 //! ```
 
+pub mod account;
 pub mod blocking;
 pub mod expiry;
 pub mod routes;

@@ -36,6 +36,11 @@ pub trait Transport: Read + Write + Send {
         false
     }
 
+    /// Whether the peer has presented a certificate, which the layer has then verified.
+    fn has_peer_certificate(&self) -> bool {
+        false
+    }
+
     /// The validity period of the peer's certificate.
     fn peer_lifetime(&self) -> Option<CredentialLifetime> {
         None

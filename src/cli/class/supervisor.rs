@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use mutirao_builders::setup::listen;
+use mutirao_builders::setup::listen_as_server;
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::{BindHost, parse_port};
 use mutirao_cli_support::options::check;
@@ -64,7 +64,7 @@ pub(crate) fn run(args: SupervisorArgs) -> CliResult {
     let certificates =
         credentials::certificates(args.tls_cert, args.tls_key, None, false).map_err(CommandError::usage)?;
     let stop = interrupts(false).map_err(console_error)?;
-    let listener = listen((host, args.port).into()).map_err(start_error)?;
+    let listener = listen_as_server((host, args.port).into()).map_err(start_error)?;
     let unusable = |error| CommandError::usage(format!("cannot write to the directory for the reports: {error}"));
     let files = args.out.as_deref().map(runtime::class::open_files).transpose().map_err(unusable)?;
     let address = listener.local_addr().to_string();

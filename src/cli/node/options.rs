@@ -68,6 +68,12 @@ impl NodeOptions {
         let needs_certificates = security.certificates.as_ref().is_some_and(Certificates::authenticates_clients);
         let open = exposed && !needs_certificates;
         let mqtt = MqttOptions::from_raw(&mqtt_options(&args), needs_tokens || needs_certificates)?;
+        let checks_accounts = !exposed && !needs_tokens && !needs_certificates;
+        check(!(checks_accounts && mqtt.as_ref().is_some_and(MqttOptions::allows_commands)), || {
+            "--mqtt-method allows commands, but without a secret a master takes commands only from its own account, \
+             and a broker does not say who has published; add --secret-file"
+                .to_owned()
+        })?;
         check(!open || args.insecure == Some(true), || {
             format!(
                 "--host {host}: other machines can reach this address, and the node does not authenticate clients; add \

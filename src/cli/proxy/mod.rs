@@ -14,7 +14,7 @@ use std::{io, slice, thread};
 use clap::Args;
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded, select};
 use mutirao_auth::Secret;
-use mutirao_builders::setup::listen;
+use mutirao_builders::setup::listen_as_server;
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::{BindHost, DurationArg, parse_port, whole_number};
 use mutirao_cli_support::options::{OptionError, read_text};
@@ -136,7 +136,7 @@ pub(crate) fn run(args: &ProxyArgs) -> CliResult {
     let text = args.read_file().map_err(CommandError::usage)?;
     let config = args.resolve(&text, secret.as_ref()).map_err(CommandError::usage)?;
     let stop = interrupts(false).map_err(console_error)?;
-    let listener = listen((args.host.0, args.port).into()).map_err(start_error)?;
+    let listener = listen_as_server((args.host.0, args.port).into()).map_err(start_error)?;
     let address = listener.local_addr();
     // Start the console at the debug level, and then apply the real level. At other levels, the console suppresses
     // lines that differ only in a number, such as lines about two different backends.

@@ -51,7 +51,8 @@ standard input ends, the jobs that the program still waits for are cancelled.";
 pub(crate) fn run(args: &BridgeArgs) -> CliResult {
     let mut master = args.request.to.open();
     if let Err(error) = master.require(Some(Capability::BatchRecords)) {
-        let is_absent = matches!(error, ConnectionError::NobodyListens(_)) && args.request.to.is_fallback();
+        let is_absent = matches!(error, ConnectionError::NobodyListens(_) | ConnectionError::OtherAccount(_))
+            && args.request.to.is_fallback();
         if is_absent && mutirao_supervisor::other_hosts::is_login_node() {
             let detail = format!(
                 "the lab of this login node is down; type `{PROGRAM} up`, or set MUTIRAO_IGNORE_SLURM=1 to run jobs \

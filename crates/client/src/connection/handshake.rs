@@ -107,6 +107,12 @@ impl Connection {
     fn handshake(&mut self, mut token: Option<Token>) -> Result<(), ConnectionError> {
         let are_several = self.masters.has_multiple();
         if let Some(own) = &token
+            && self.link.as_ref().is_some_and(|link| link.is_stranger)
+            && !self.verify_secret(own)?
+        {
+            return Err(ConnectionError::OtherAccount(self.address.clone()));
+        }
+        if let Some(own) = &token
             && (are_several || self.masters.is_protected())
             && !self.verify_secret(own)?
         {

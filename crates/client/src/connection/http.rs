@@ -60,6 +60,10 @@ impl Connection {
                 self.connect()?;
             }
             self.open_stream()?;
+            if !self.masters.has_multiple() && self.link.take_if(|link| link.is_stranger).is_some() {
+                self.connect()?;
+                self.open_stream()?;
+            }
         }
         let address = self.address.clone();
         let wait = self.socket_timeout();

@@ -19,7 +19,17 @@ impl GroupHandler<'_> {
     pub(super) fn on_app_request(&mut self, link: LinkId, id: Option<RequestId>, mut body: Body, now: Time) {
         let is_member = self.group.as_ref().is_some_and(|group| group.authenticated_member(link).is_some());
         let is_open = self.own.config.is_exposed() && !self.own.protected;
+        let has_other_account = || {
+            let is_member = |link| self.group.as_ref().is_some_and(|group| group.authenticated_member(link).is_some());
+            self.outbox.links.of_other_accounts().any(is_member)
+        };
         match &mut body {
+            Body::FleetChange(_) if has_other_account() => {
+                let detail = "a master of another account is a member of this group, and would get the app; nothing \
+                    was changed. Give all masters the same --secret-file, or give yours a --group of their own";
+                let error = ErrorAnswer::new("FLEET", ErrorCode::Forbidden, detail);
+                return self.outbox.answer(link, id, Body::Error(Box::new(error)));
+            }
             Body::FleetChange(change) => {
                 if let AppChange::Run(it) | AppChange::Update(it) | AppChange::Apply(it) = &mut **change {
                     it.open |= is_open;
@@ -88,6 +98,7 @@ impl WorkerSide<'_> {
         let new = || Box::new(InstanceRunner::new(&self.own.identity, session, worker.capacity(), allows_anyone));
         let runner = self.instance_runner.get_or_insert_with(new);
         runner.report_template.open = self.exec_policy.master_is_exposed;
+        self.exec_policy.has_served_apps |= !self.exec_policy.master_is_exposed;
         match id {
             Some(id) => {
                 worker.on_majority_answered();

@@ -17,8 +17,8 @@ use super::subjects::CallHandler;
 /// thousandths of a point. For a smaller difference, the extra hop costs more than it saves.
 const MIN_SCORE_ADVANTAGE: u64 = 10_000;
 
-const NOT_FORWARDED_REASON: &str =
-    "not called: the master is open to other machines, so for safety it does not forward commands to this peer";
+const NOT_FORWARDED_REASON: &str = "not called: the master is open to other machines, or this peer belongs to \
+    another account, so for safety it does not forward commands to this peer";
 
 impl CallHandler<'_> {
     pub(super) fn call(&mut self, reply: Reply, call: Call, now: Time) {

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use mutirao_peers::registry::ConnectedMaster;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::is_optional;
@@ -69,10 +70,17 @@ impl JobIntake<'_> {
         if !is_overloaded || !submit.follow || is_pinned || submit.hops >= MAX_HOPS {
             return None;
         }
-        let better = self.availability().redirect_target(self.load, |at| self.outbox.can_reach(link, at))?;
+        let better = self.redirect_target(link, submit)?;
         let target = better.address.clone();
         let reason = format!("overloaded and without borrowed workers for more than {} s", REDIRECT_AFTER.as_secs());
         Some(Body::Redirect(Box::new(Redirect { task: "SUBMIT".to_owned(), target, hops: submit.hops + 1, reason })))
+    }
+
+    /// The best other master for a job from the client on this link. A command stays with this master's account.
+    fn redirect_target(&self, link: LinkId, submit: &Submit) -> Option<ConnectedMaster<'_>> {
+        let targets = self.availability().redirect_targets(self.load, |at| self.outbox.can_reach(link, at));
+        let is_command = submit.service.as_str() == super::commands::SHELL;
+        targets.into_iter().find(|master| !is_command || !self.outbox.links.is_other_account(master.link))
     }
 
     /// The refusal or redirect for a submission to a master that is drained or stopping. `None` if a job with that key
@@ -81,7 +89,7 @@ impl JobIntake<'_> {
         if submit.key.as_ref().is_some_and(|key| self.queue.find(&JobRef::Key(key.clone())).is_some()) {
             return None;
         }
-        let advice = match self.availability().redirect_target(self.load, |at| self.outbox.can_reach(link, at)) {
+        let advice = match self.redirect_target(link, submit) {
             Some(other) if submit.follow && !is_pinned && submit.hops < MAX_HOPS => {
                 return Some(Body::Redirect(Box::new(self.availability().redirect_to(&other, "SUBMIT", submit.hops))));
             }

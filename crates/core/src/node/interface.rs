@@ -62,6 +62,9 @@ pub enum CoreInput {
     Forbidden(Box<ForbiddenRequest>),
     /// A master from another cluster has authenticated on this inbound link. Pass this before its first message.
     Neighbour(LinkId, Box<NeighbourGrant>),
+    /// The peer on this link must neither send nor get commands, because this node has no secret and the peer is not
+    /// known to belong to its account. Pass this before the link's first message.
+    OtherAccount(LinkId),
     /// An additional master for this worker to try while it is disconnected.
     AddMaster(Box<mutirao_wire::Address>),
     /// From now on, keep connecting to the neighbour at this address, and give it these permissions. `None` means stop
@@ -297,6 +300,7 @@ impl Core {
             CoreInput::Neighbour(link, grant) => {
                 self.node.slots.iter_mut().for_each(|it| it.set_grant(link, (*grant).clone()))
             }
+            CoreInput::OtherAccount(link) => self.node.outbox.links.set_other_account(link),
             CoreInput::AddMaster(address) => self.node.worker.iter_mut().for_each(|worker| worker.add_master(&address)),
             CoreInput::ConnectNeighbour(change) => {
                 self.node.slots.iter_mut().for_each(|it| it.set_neighbour(&change.0, change.1.as_ref(), now))

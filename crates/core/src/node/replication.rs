@@ -15,6 +15,7 @@ impl ReplicationHandler<'_> {
         let own = self.directory().own_address();
         let own_id = &self.own.identity.server_id;
         let masters = self.registry.masters().into_iter().filter(|it| it.presence.group == self.own.config.group);
+        let masters = masters.filter(|it| !self.outbox.links.is_other_account(it.link));
         let mut found: Vec<_> = masters.map(|it| (it.presence.server_id.clone(), it.address.clone())).collect();
         // Prefer masters that are not drained, then those on another machine and therefore another disk. Taking the
         // next id after our own spreads the replicas over all masters.

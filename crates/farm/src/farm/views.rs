@@ -96,6 +96,11 @@ impl Farm {
         offers.any(|offer| offer.name == *service && offer.methods.contains(method))
     }
 
+    /// Whether this worker offers the service.
+    pub fn has_service(&self, worker: &ServerId, service: &str) -> bool {
+        self.get(worker).is_some_and(|worker| worker.services.iter().any(|offer| offer.name.as_str() == service))
+    }
+
     /// Whether this worker declares the method idempotent.
     pub fn is_idempotent(&self, worker: WorkerKey, service: &ServiceName, method: &ServiceName) -> bool {
         let offers =

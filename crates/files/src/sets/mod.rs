@@ -23,6 +23,7 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 use mutirao_transport::Certificates;
+use mutirao_transport::account::{self, ListenerAccount};
 use mutirao_transport::blocking::BlockingStream;
 use mutirao_wire::Address;
 pub use pack::{PackedTree, PlainFile};
@@ -51,7 +52,11 @@ pub(crate) fn connect(
     for socket in mutirao_transport::routes::resolve(to).to_string().to_socket_addrs()? {
         stream = stream.or_else(|_: io::Error| TcpStream::connect_timeout(&socket, timeout));
     }
-    let stream = BlockingStream::new(stream?, None);
+    let mut stream = BlockingStream::new(stream?, None);
+    // Another account may have taken the port of a master that has stopped while its jobs still run.
+    if stream.introduce()? == ListenerAccount::Other && tls.is_none() && account::was_own(stream.socket.peer_addr()?) {
+        return Err(io::Error::new(ErrorKind::ConnectionRefused, "another account has taken the master's port"));
+    }
     stream.socket.set_nodelay(true)?;
     let stream = stream.secure(tls, &to.host, timeout)?;
     stream.socket.set_read_timeout(Some(STALL_TIMEOUT))?;

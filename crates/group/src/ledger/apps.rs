@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{AppRecord, Endpoint, JsonRecord, MAX_APPS, Spec};
-use mutirao_wire::{AppName, Command, Json, JsonReader, Lease, ObjectWriter};
+use mutirao_wire::{AgreeKind, AppName, Command, Json, JsonReader, Lease, LedgerEntry, LedgerItem, ObjectWriter};
 
 use super::state::Ledger;
 use super::{LedgerRefusal, contradicts};
@@ -26,6 +26,22 @@ const INSTANCE_PREFIX: &str = "mutirao.instance:";
 /// Whether only the leader itself may use this name for a setting or a lease.
 pub fn is_reserved(name: &str) -> bool {
     [RECORD_PREFIX, READY_PREFIX, INSTANCE_PREFIX].iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// Whether a leader's message may carry the record of an app. A part of a snapshot cannot be read, so it may.
+pub fn may_hold_apps(message: &AgreeKind) -> bool {
+    let is_about_app = |entry: &LedgerEntry| match &entry.what {
+        LedgerItem::Command(command) => matches!(&**command, Command::Set { name, .. } if is_reserved(name)),
+        LedgerItem::Empty | LedgerItem::Change(_) => false,
+    };
+    match message {
+        AgreeKind::Append { entries, .. } => entries.iter().any(is_about_app),
+        AgreeKind::Heartbeat { .. } => false,
+        AgreeKind::Snapshot { offset: 0, done: true, data, .. } => {
+            !Ledger::restored(data).is_ok_and(|ledger| !ledger.apps.knows_any())
+        }
+        AgreeKind::Snapshot { .. } => true,
+    }
 }
 
 /// The records of all apps.

@@ -20,8 +20,8 @@ pub(crate) mod tests;
 mod text;
 mod workers;
 
-pub use apps::is_reserved;
 pub(crate) use apps::{InstanceLease, LedgerApps};
+pub use apps::{is_reserved, may_hold_apps};
 pub(crate) use clock::LeaseClock;
 pub(crate) use describe::describe;
 pub use holder::HeldLease;

@@ -5,11 +5,13 @@
 //! `handshake` authenticates connections between nodes, `neighbours` those with other clusters, and `revoke` stores and
 //! spreads revocations. `users` isolates users from each other, and `batch_names` separates the batches of a lab's
 //! users. `own_workers` binds a worker token to its machine. `renewal` tracks credentials that change or expire.
-//! `variables` keeps the values of a job's variables for its owner.
+//! `variables` keeps the values of a job's variables for its owner. On a node without a secret, `accounts` keeps
+//! commands to the account that runs it.
 //!
 //! A *line connection* speaks the node's own protocol of JSON lines, as opposed to HTTP. A `slot` argument is an index
 //! into the connection table.
 
+pub(crate) mod accounts;
 mod batch_names;
 mod handshake;
 mod neighbours;
@@ -27,7 +29,7 @@ pub(super) use handshake::{AuthHandshake, HandshakeStep};
 use ipnet::IpNet;
 use mutirao_auth::{Revocations, Rights, SecretKey, TokenAuthority, unauthorized};
 use mutirao_core::{CoreInput, CoreView, ForbiddenRequest};
-use mutirao_state_machine::LinkId;
+use mutirao_state_machine::{Config, LinkId};
 use mutirao_store::{DataDir, revocations};
 use mutirao_wire::batch_names::CancelledBy;
 use mutirao_wire::cause::ExtraKeys;
@@ -49,8 +51,10 @@ use mutirao_transport::{Certificates, TokenFile};
 
 /// The security state of the event loop.
 pub(super) struct AccessControl {
-    /// Whether any connection can lack a permission. If not, messages are not checked.
+    /// Whether any connection can lack a permission. If not, messages are not checked. On a node without a secret, it
+    /// is set when the first peer of another account appears.
     pub(super) is_active: bool,
+    has_warned_of_worker: bool,
     role: Role,
     pub(super) authority: TokenAuthority,
     /// Signs the transfer tokens with which workers and other masters exchange the files of jobs. Empty until the
@@ -109,19 +113,21 @@ impl AccessControl {
         security: Security,
         logins: Vec<NeighbourLogin>,
         state_dir: Option<DataDir>,
-        role: Role,
+        config: &Config,
     ) -> io::Result<AccessControl> {
         let Security { secret, token, token_file, allow_open, certificates, .. } = security;
         let transfer_key = mutirao_transfer::load_key(state_dir.as_ref()).map(OnceLock::from).unwrap_or_default();
         let dir = state_dir.filter(|_| secret.is_some());
         let revoked = dir.as_ref().map(revocations::load).transpose()?.unwrap_or_default();
         let token = token.map(|token| token_file.map_or_else(|| TokenFile::follow(token, None), Ok)).transpose()?;
-        let authority = TokenAuthority { secret, has_token: token.is_some(), revoked };
+        let checks_accounts = secret.is_none() && token.is_none() && !config.is_exposed();
+        let authority = TokenAuthority { secret, has_token: token.is_some(), checks_accounts, revoked };
         let demands_tls = certificates.as_ref().is_some_and(Certificates::has_authority);
         let is_active = authority.is_protected() || demands_tls || !logins.is_empty();
         Ok(AccessControl {
             is_active,
-            role,
+            has_warned_of_worker: false,
+            role: config.role,
             authority,
             transfer_key,
             certificates,
@@ -147,14 +153,24 @@ impl AccessControl {
         }
     }
 
+    /// The rights of a connection that has not presented a token yet.
+    pub(super) fn connection_rights(&self, connection: &mut SocketConnection) -> Rights {
+        let encrypted = connection.stream.is_encrypted();
+        let ip = connection.stream.socket().peer_addr().map(|remote| remote.ip());
+        match ip.map(|ip| self.basic_rights(ip, encrypted)) {
+            Ok(Rights::All) if self.is_other_account(connection) => Rights::OtherAccount,
+            Ok(rights) => rights,
+            Err(_) => Rights::Unencrypted,
+        }
+    }
+
     /// Returns the security state of a line connection, creating it on first use.
     fn auth_state<'a>(&self, connection: &'a mut SocketConnection) -> &'a mut ConnectionAuth {
         let is_cluster_unknown = connection.link.is_outbound() && self.role == Role::Master;
+        let rights = if connection.access.is_none() { self.connection_rights(connection) } else { Rights::Anonymous };
         connection.access.get_or_insert_with(|| {
-            let encrypted = connection.stream.is_encrypted();
-            let remote = connection.stream.socket().peer_addr();
             Box::new(ConnectionAuth {
-                rights: remote.map_or(Rights::Unencrypted, |remote| self.basic_rights(remote.ip(), encrypted)),
+                rights,
                 proved: None,
                 handshake: AuthHandshake::None,
                 deferred_revocations: is_cluster_unknown.then(Default::default),
@@ -182,6 +198,9 @@ impl AccessControl {
     ) {
         if let Some(slot) = connections.find(link).filter(|_| self.is_active) {
             let rights = self.rights(connections, slot);
+            if rights == Rights::OtherAccount {
+                accounts::hide(page, node);
+            }
             hide_results(page, &rights);
             users::translate_answer(page, rights.user());
             self.batch_names.translate_answer(&rights, page, node);
@@ -224,8 +243,17 @@ impl AccessGate<'_> {
         let is_protected = self.access.authority.is_protected();
         self.record_caller(slot, &message.body);
         users::set_owner(&rights, &mut message.body);
-        let authorise = |user| users::authorise(&rights, user, &mut message.body, self.core.view(), self.scheduler.now);
-        let checked = match rights.user().map_or(Ok(None), authorise) {
+        let authorised = match &rights {
+            Rights::User(user) => {
+                users::authorise(&rights, user, &mut message.body, self.core.view(), self.scheduler.now)
+            }
+            Rights::OtherAccount => {
+                self.warn_if_it_offers_commands(&message.body);
+                accounts::authorise(&mut message.body, self.core.view(), self.scheduler.now)
+            }
+            _ => Ok(None),
+        };
+        let checked = match authorised {
             Ok(Some(mut listing)) => {
                 hide_results(&mut listing, &rights);
                 self.reply(&requester, Ok(Some(listing)));
@@ -332,6 +360,9 @@ impl AccessGate<'_> {
             if self.is_hidden_from(link, &message.body) {
                 return;
             }
+            if self.is_other_account(link) {
+                return self.send_to_other_account(link, message.clone());
+            }
         }
         self.writer().send(link, message);
     }
@@ -339,7 +370,9 @@ impl AccessGate<'_> {
     /// Writes an answer, after removing the parts that its receiver must not see.
     #[inline]
     pub(super) fn answer(&mut self, link: LinkId, turn: Turn, mut message: Option<&mut Message>) {
-        if let Some(Message { body: page @ job_listing!(), .. }) = &mut message {
+        if let Some(Message { body: page @ (job_listing!() | Body::HistoryAnswer(_) | Body::Explained(_)), .. }) =
+            &mut message
+        {
             self.access.hide_results_from(&mut self.sockets.connections, link, page, self.core.view());
         }
         if let Some(Message { body, .. }) = &mut message
@@ -360,6 +393,11 @@ impl AccessGate<'_> {
             (link, None, Some(message)) => self.send(link, &message),
             (_, None, None) => {}
         }
+    }
+
+    fn is_other_account(&mut self, link: LinkId) -> bool {
+        self.access.authority.checks_accounts
+            && self.sockets.connections.find(link).is_some_and(|slot| self.rights(slot) == Rights::OtherAccount)
     }
 
     /// Whether the client on this link may read the state of the cluster.

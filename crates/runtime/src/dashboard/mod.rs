@@ -10,8 +10,9 @@ pub mod class;
 
 use std::time::Duration;
 
+use mutirao_auth::{Rights, is_command_service};
 use mutirao_dashboard::{ClusterCollector, KnownMaster, StateFeed};
-use mutirao_http::Response;
+use mutirao_http::{Response, refuse_dashboard};
 use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
@@ -47,6 +48,7 @@ pub(crate) struct DashboardQuery {
 struct Viewer {
     /// Whether the viewer follows the event stream, instead of waiting for a single state.
     streams: bool,
+    is_other_account: bool,
     /// The version of the state that the viewer has.
     version: Option<u64>,
 }
@@ -59,6 +61,8 @@ pub(crate) struct Dashboard {
     /// The number of states published so far. `patch` leads from the previous state to the latest.
     version: u64,
     patch: String,
+    /// Whether the latest state has anything about commands, which viewers of other accounts must not see.
+    shows_commands: bool,
     to_skip: usize,
     viewers: SortedMap<LinkId, Viewer>,
     /// The `GET /lab` requests that are answered when the state is next published.
@@ -83,11 +87,20 @@ impl DashboardPublisher<'_> {
             return self.http().respond_busy(link, format!("the dashboard is at its limit of {MAX_VIEWERS} viewers"));
         }
         dashboard.last_viewed = self.scheduler.now;
-        dashboard.viewers.insert(link, Viewer { streams, version: None });
+        let is_other_account = self.access.rights(&mut self.sockets.connections, slot) == Rights::OtherAccount;
+        if is_other_account && (dashboard.shows_commands || self.core.view().has_commands()) {
+            return self.refuse_viewer(slot);
+        }
+        dashboard.viewers.insert(link, Viewer { streams, is_other_account, version: None });
         if streams {
             self.http().respond(link, Response::event_stream());
         }
         self.update_viewer(slot);
+    }
+
+    fn refuse_viewer(&mut self, slot: usize) {
+        self.http()
+            .with_session(slot, |session, api, view, out| session.respond(api, view, refuse_dashboard(view), out));
     }
 
     /// Handles `GET /lab`. The masters are polled immediately, so that the response reflects any change that the user
@@ -111,7 +124,15 @@ impl DashboardPublisher<'_> {
         else {
             return;
         };
-        if !viewer.streams {
+        if viewer.is_other_account && dashboard.shows_commands {
+            let streams = viewer.streams;
+            dashboard.viewers.remove(&link);
+            if streams {
+                self.http().with_session(slot, |session, _, _, out| session.end(out));
+            } else {
+                self.refuse_viewer(slot);
+            }
+        } else if !viewer.streams {
             dashboard.viewers.remove(&link);
             let state = Response::new("application/json", format!("{}\n", dashboard.feed.json()).into_bytes());
             self.http().respond(link, state);
@@ -201,6 +222,11 @@ impl DashboardPublisher<'_> {
         dashboard.collector.presence = self.web.presence.clone();
         let mut state = dashboard.collector.state(&masters, self.access.authority.is_protected(), wall_clock());
         state.proxies = self.web.api.proxies.list(&self.web.api.servers, self.core.view(), self.scheduler.now);
+        dashboard.shows_commands = self.access.authority.checks_accounts
+            && (self.core.view().has_commands()
+                || !state.schedules.is_empty()
+                || !state.apps.is_empty()
+                || state.masters.values().any(|master| master.services.keys().any(|name| is_command_service(name))));
         dashboard.patch = dashboard.feed.advance(&state);
         // The first patch contains the whole state and is never sent, so its size does not count.
         dashboard.to_skip =

@@ -16,11 +16,12 @@ use mutirao_core::{CoreInput, CoreOutput, SERVICES_LINK};
 use mutirao_group::apps::{ProcessCommand, ProcessEvent, ProcessLaunch};
 use mutirao_os::wall_clock;
 use mutirao_state_machine::{Input, LinkId, LogLevel, Output, Run};
-use mutirao_wire::Body;
 use mutirao_wire::time::Time;
+use mutirao_wire::{Body, EventKind};
 
 use super::in_process::IN_PROCESS_LINK;
 use super::reactor::Reactor;
+use crate::access::accounts;
 use crate::limits::OUTPUTS_PER_INPUT;
 use crate::web::queries::OWN_LINK;
 use crate::work::instances::{FETCH_TIMEOUT, InputFetchOutcome};
@@ -217,6 +218,13 @@ impl Reactor {
             Output::Close { link } => self.sockets.close_for_core(link, &mut self.scheduler),
             Output::Event(event) => {
                 self.metrics.event(&event);
+                // The other thread passes events on to an MQTT broker, whose clients have no known account.
+                let is_private = self.access.authority.checks_accounts
+                    && !accounts::is_public_event(event.kind)
+                    && (event.kind == EventKind::JobEnded || self.core.view().has_commands());
+                if !is_private {
+                    self.observers.in_process.event(&event);
+                }
                 self.observers.event(event);
             }
             Output::Log { level, text } => {

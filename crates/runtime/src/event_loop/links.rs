@@ -3,13 +3,16 @@
 use std::io;
 
 use mio::net::TcpStream;
+use mutirao_auth::Rights;
 use mutirao_state_machine::{Input, LinkId};
+use mutirao_transport::account::{self, ListenerAccount};
 use mutirao_wire::Address;
 
 use mutirao_core::CoreInput;
 use mutirao_state_machine::links::LinkOwner;
 
 use super::reactor::Reactor;
+use crate::access::accounts;
 use crate::host::open_ports;
 use crate::limits::FLUSH_ROUNDS;
 use crate::sockets::connection::{ConnectionPhase, Overdue, SocketConnection};
@@ -51,11 +54,21 @@ impl Reactor {
         }
     }
 
-    fn on_connected(&mut self, link: LinkId, address: Address, stream: TcpStream) -> io::Result<()> {
+    fn on_connected(&mut self, link: LinkId, address: Address, mut stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
+        let (local, remote) = (stream.local_addr()?, stream.peer_addr()?);
+        let is_own = account::introduce(&mut stream, local, remote)? == ListenerAccount::Own
+            || accounts::serves_anybody(link, self.core.view());
         let (stream, is_native) = self.access.secure(stream, link, &address)?;
+        let is_stranger = self.access.authority.checks_accounts && !is_own && !stream.is_encrypted();
+        if is_stranger && LinkOwner::Worker.owns(link) && self.core.view().holds_commands() {
+            return Err(io::Error::other("it belongs to another account, and this worker has the results of commands"));
+        }
         let slot =
             self.sockets.add_outbound(stream, link, address, is_native, self.poller.registry(), self.scheduler.now)?;
+        if let Some(connection) = self.sockets.connections.get(slot) {
+            connection.is_own_account = Some(is_own);
+        }
         if self.gate().begin_handshake(slot) {
             self.announce_to_core(slot);
         }
@@ -73,8 +86,16 @@ impl Reactor {
         match connection.link_opened() {
             Ok(opened) => {
                 connection.in_core = true;
+                let link = connection.link;
+                // A connection that has just broken counts as unencrypted, and its input is still read.
+                let is_other_account = self.access.authority.checks_accounts
+                    && matches!(self.gate().rights(slot), Rights::OtherAccount | Rights::Unencrypted);
+                self.access.is_active |= is_other_account;
                 self.check_local_peer(&opened);
                 self.pass_input(opened);
+                if is_other_account {
+                    self.pass_core_input(CoreInput::OtherAccount(link));
+                }
                 self.sockets.connections.get(slot).is_some_and(|connection| connection.in_core)
             }
             Err(error) => {

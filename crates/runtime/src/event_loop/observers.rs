@@ -76,7 +76,6 @@ impl Observers {
     }
 
     pub(super) fn event(&mut self, event: Event) {
-        self.in_process.event(&event);
         if let (Some(departures), EventKind::WorkerLeft | EventKind::PeerLeft) = (&mut self.departures, event.kind) {
             departures.extend(event.server_id.as_ref().map(ToString::to_string));
         }

@@ -64,7 +64,7 @@ impl Reactor {
         let poller = Poller::new()?;
         let mut scheduler = LoopScheduler::new(poller.mailbox.sender.clone());
         let logins = take(&mut protocols.neighbour_logins);
-        let mut access = AccessControl::new(security.clone(), logins, storage.dir.clone(), settings.config.role)?;
+        let mut access = AccessControl::new(security.clone(), logins, storage.dir.clone(), &settings.config)?;
         access.batch_names.is_lab = protocols.is_lab;
         let transfer_config = TransferConfig {
             dir: storage.dir.clone(),

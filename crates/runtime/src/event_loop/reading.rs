@@ -134,7 +134,15 @@ impl Reactor {
         if self.sockets.connections.get(slot).is_some_and(|connection| connection.http.is_some()) {
             return self.serve_http(slot, input);
         }
-        if self.switch_protocol(slot, input) {
+        if let Some(key) = self.sockets.accept_gate.account_key()
+            && let Some(connection) = self.sockets.connections.get(slot)
+            && connection.is_own_account.is_none()
+            && let Some(rest) = key.strip_line(input)
+        {
+            connection.is_own_account = Some(true);
+            input = rest;
+        }
+        if input.is_empty() || self.switch_protocol(slot, input) {
             return;
         }
         while !input.is_empty() {

@@ -1,6 +1,7 @@
 //! Routes HTTP requests and dashboard queries to the core, to other masters, or to the part of the runtime that can
 //! answer them.
 
+use mutirao_auth::Rights;
 use mutirao_core::CoreInput;
 use mutirao_http::{NodeListing, PendingAction, Response};
 use mutirao_state_machine::{Input, LinkId};
@@ -72,6 +73,8 @@ impl Reactor {
         // Record the caller here as well as in `admit`, which is skipped when access control is off. A proxy may report
         // its certificate's expiry even then.
         self.gate().record_caller(slot, &message.body);
+        // Each request on a connection has its own rights.
+        self.access.is_active |= self.gate().rights(slot) != Rights::All;
         if !self.announce_to_core(slot) || (self.access.is_active && !self.admit(slot, Some(turn), &mut message)) {
             return;
         }

@@ -4,6 +4,7 @@ use std::io;
 
 use mio::Registry;
 use mio::net::TcpStream;
+use mutirao_auth::AccountKey;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, encode};
 
@@ -49,7 +50,7 @@ impl AcceptGate {
         let refusal = ErrorAnswer::new("", ErrorCode::Busy, detail);
         let mut busy_answer = Vec::new();
         encode(&Message::plain(Body::Error(Box::new(refusal))), &mut busy_answer);
-        let acceptor = Some(Acceptor::new(listener, registry, tokens::LISTENER)?);
+        let acceptor = Some(Acceptor::new(listener.with_account_key(), registry, tokens::LISTENER)?);
         Ok(AcceptGate { acceptor, max_accepted, busy_answer, is_ready: false, paused_until: Time::ZERO })
     }
 
@@ -64,6 +65,12 @@ impl AcceptGate {
             scheduler.timers.arm(self.paused_until, TimerOwner::Acceptor);
         }
         streams
+    }
+
+    /// The key with which callers prove their account, on a system that does not name the owners of sockets.
+    #[inline]
+    pub(crate) fn account_key(&self) -> Option<&AccountKey> {
+        self.acceptor.as_ref()?.account_key.as_ref()
     }
 
     /// Closes the listening socket.

@@ -49,6 +49,8 @@ pub(crate) struct SocketConnection {
     /// Bytes of input that were discarded while lingering.
     pub(crate) discarded: u32,
     pub(crate) phase: ConnectionPhase,
+    /// Whether the other end counts as this node's own account. `None` until that has been needed.
+    pub(crate) is_own_account: Option<bool>,
     /// Whether the core knows this connection.
     pub(crate) in_core: bool,
     /// The peer has half-closed the connection.
@@ -128,6 +130,7 @@ impl SocketConnection {
             deferrable_bytes: 0,
             discarded: 0,
             phase: ConnectionPhase::Open,
+            is_own_account: None,
             in_core: false,
             peer_closed: false,
             write_blocked: false,

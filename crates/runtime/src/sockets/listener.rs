@@ -5,6 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Interest, Registry, Token};
+use mutirao_auth::AccountKey;
+use mutirao_transport::account;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
 use crate::host::open_ports::{self, PortHolder};
@@ -14,6 +16,8 @@ use crate::{BindError, ShutdownHandle, os};
 /// A bound listening socket. Incoming connections wait in the backlog until they are accepted.
 #[derive(Debug)]
 pub struct Listener {
+    /// Declared first, so that it is dropped before the socket.
+    account_key: Option<AccountKey>,
     #[doc(hidden)]
     pub socket: std::net::TcpListener,
     local: SocketAddr,
@@ -26,12 +30,29 @@ impl Listener {
     /// # Errors
     /// [`BindError::Taken`] if another process listens there, [`BindError::Other`] if the address cannot be used.
     pub fn bind(address: SocketAddr) -> Result<Listener, BindError> {
-        let socket = bind(address).map_err(|error| match error.kind() {
+        Listener::bind_with(address, |_| None)
+    }
+
+    /// Like [`Listener::bind`], for a node. Its account key exists before the first connection, which would otherwise
+    /// count as another account's for as long as it lasts.
+    #[doc(hidden)]
+    pub fn bind_for_node(address: SocketAddr) -> Result<Listener, BindError> {
+        Listener::bind_with(address, create_key)
+    }
+
+    fn bind_with(address: SocketAddr, key_for: fn(SocketAddr) -> Option<AccountKey>) -> Result<Listener, BindError> {
+        let (account_key, socket) = bind(address, key_for).map_err(|error| match error.kind() {
             ErrorKind::AddrInUse => in_use_error(address),
             _ => BindError::Other(address, error),
         })?;
         let local = socket.local_addr().map_err(|error| BindError::Other(address, error))?;
-        Ok(Listener { socket, local, shutdown_handle: ShutdownHandle::default() })
+        Ok(Listener { account_key, socket, local, shutdown_handle: ShutdownHandle::default() })
+    }
+
+    /// Adds the account key of a node, unless the listener has one.
+    pub(super) fn with_account_key(mut self) -> Listener {
+        self.account_key = self.account_key.or_else(|| create_key(self.local));
+        self
     }
 
     /// The bound address, with the actual port if port 0 was requested.
@@ -59,7 +80,18 @@ fn in_use_error(address: SocketAddr) -> BindError {
     BindError::Other(address, io::Error::new(ErrorKind::AddrInUse, why))
 }
 
-fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
+fn create_key(address: SocketAddr) -> Option<AccountKey> {
+    account::create_key(address).unwrap_or_else(|error| {
+        log::warn!(target: crate::LOG, "cannot store this node's key in the state directory, so without a secret it \
+            takes commands from nobody: {error}");
+        None
+    })
+}
+
+fn bind(
+    address: SocketAddr,
+    key_for: fn(SocketAddr) -> Option<AccountKey>,
+) -> io::Result<(Option<AccountKey>, std::net::TcpListener)> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if os::REUSE_ADDRESS {
         socket.set_reuse_address(true)?;
@@ -71,9 +103,10 @@ fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
         set_options(SockRef::from(&socket))?;
     }
     socket.bind(&address.into())?;
+    let account_key = socket.local_addr()?.as_socket().and_then(key_for);
     socket.listen(BACKLOG)?;
     socket.set_nonblocking(true)?;
-    Ok(socket.into())
+    Ok((account_key, socket.into()))
 }
 
 /// Enables `TCP_NODELAY` and keepalive, which every connection needs.
@@ -85,6 +118,8 @@ pub fn set_options(socket: SockRef<'_>) -> io::Result<()> {
 /// Accepts connections for the event loop. Readiness is edge-triggered: after an event, call [`Acceptor::accept`] until
 /// it returns [`AcceptOutcome::Drained`], in this turn or later ones.
 pub struct Acceptor {
+    /// Declared first, so that it is dropped before the socket.
+    pub(super) account_key: Option<AccountKey>,
     listener: TcpListener,
     /// Whether an accept failure has been logged and accepting has not recovered yet.
     is_failing: bool,
@@ -104,9 +139,10 @@ pub enum AcceptOutcome {
 impl Acceptor {
     /// Registers the listener with the event loop.
     pub fn new(listener: Listener, registry: &Registry, token: Token) -> io::Result<Acceptor> {
-        let mut listener = TcpListener::from_std(listener.socket);
+        let Listener { account_key, socket, .. } = listener;
+        let mut listener = TcpListener::from_std(socket);
         registry.register(&mut listener, token, Interest::READABLE)?;
-        Ok(Acceptor { listener, is_failing: false })
+        Ok(Acceptor { account_key, listener, is_failing: false })
     }
 
     /// Accepts a limited number of connections and appends them to `streams`.

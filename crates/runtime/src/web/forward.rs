@@ -37,7 +37,7 @@ struct ForwardSafety {
     has_token: bool,
     /// The caller presented a client certificate of this cluster.
     has_client_cert: bool,
-    /// The caller is on this machine, so it has the same address as the worker.
+    /// The caller is on this machine, so it has the same address as the worker, and is not of another account.
     is_local: bool,
     master_serves_anybody: bool,
 }
@@ -87,7 +87,8 @@ impl HttpServer<'_> {
         request: &ForwardedRequest,
     ) -> Option<(SocketAddr, ForwardSafety, Option<Certificates>)> {
         let slot = self.sockets.connections.find(self.core.view().native_master_link()?)?;
-        let trusts_master = self.access.rights(&mut self.sockets.connections, slot) == Rights::All;
+        let master_rights = self.access.rights(&mut self.sockets.connections, slot);
+        let trusts_master = matches!(master_rights, Rights::All | Rights::OtherAccount);
         let stream = &mut self.sockets.connections.get(slot)?.stream;
         let socket = stream.socket().peer_addr().ok()?;
         let own = self.access.certificates.as_ref();
@@ -98,7 +99,7 @@ impl HttpServer<'_> {
             is_protected: self.access.authority.is_protected(),
             has_token: request.has_token,
             has_client_cert: request.is_encrypted && own.is_some_and(Certificates::authenticates_clients),
-            is_local: request.caller.to_canonical().is_loopback(),
+            is_local: request.caller.to_canonical().is_loopback() && !request.is_other_account,
             master_serves_anybody: self.core.view().master_is_unauthenticated(),
         };
         Some((socket, safety, tls))
@@ -107,7 +108,9 @@ impl HttpServer<'_> {
 
 /// Sends the request and returns the master's response, keeping only the headers that the API uses.
 fn exchange(request: &ForwardedRequest, socket: SocketAddr, tls: Option<Certificates>) -> io::Result<Response> {
-    let mut stream = BlockingStream::connect(socket, TIMEOUT)?.secure(tls.as_ref(), &request.master.host, TIMEOUT)?;
+    let mut stream = BlockingStream::connect(socket, TIMEOUT)?;
+    stream.introduce()?;
+    let mut stream = stream.secure(tls.as_ref(), &request.master.host, TIMEOUT)?;
     stream.deadline = Some(Instant::now() + request.timeout + TIMEOUT);
     let fields = format!("{}Content-Length: {}\r\nConnection: close\r\n", request.fields, request.body.len());
     let head = http::request(request.method, &request.target, socket, &fields);

@@ -21,6 +21,7 @@ use mutirao_wire::{ErrorCode, Message};
 use socket2::SockRef;
 
 use crate::Security;
+use crate::access::AccessControl;
 use crate::event_loop::subjects::HttpServer;
 use crate::sockets::canonical;
 use crate::sockets::connection::ConnectionPhase;
@@ -89,7 +90,8 @@ impl HttpServer<'_> {
         let remote = canonical(connection.stream.socket().peer_addr()?);
         let link = connection.link;
         let encrypted = connection.stream.is_encrypted();
-        let caller = HttpCaller::new(remote.ip(), local, encrypted, self.access.basic_rights(remote.ip(), encrypted));
+        let mut caller = HttpCaller::new(remote.ip(), local, encrypted, self.access.connection_rights(connection));
+        caller.has_certificate = AccessControl::has_certificate(connection);
         connection.http = Some(Box::new(HttpSession::new(caller, self.scheduler.now)));
         self.web.connections += 1;
         // A quarter of the connections is reserved for workers and peers.
@@ -193,6 +195,7 @@ impl HttpServer<'_> {
         let session = connection.http.as_mut()?;
         let view = NodeView {
             node: self.core.view(),
+            account_key: self.sockets.accept_gate.account_key(),
             authority: &self.access.authority,
             transfer_key: self.access.transfer_key.get(),
             now: self.scheduler.clock.last(),

@@ -48,6 +48,7 @@ impl QueryRelay<'_> {
     pub(crate) fn on_peer_poll_answer(&mut self, number: u64, master: &str, answer: Result<Body, String>) {
         let view = NodeView {
             node: self.core.view(),
+            account_key: self.sockets.accept_gate.account_key(),
             authority: &self.access.authority,
             transfer_key: self.access.transfer_key.get(),
             now: self.scheduler.now,

@@ -165,6 +165,12 @@ impl QueryRelay<'_> {
         }
         // The other master trusts this node, so the client's right to run or see shell commands must be checked here.
         // This node cannot tell whether a remote job is a command, so assume that any might be.
+        let rights = self.access.rights(&mut self.sockets.connections, slot);
+        let is_filtered_here = matches!(request, Body::Jobs(_) | Body::Records(_) | Body::History(_));
+        let is_public = matches!(request, Body::Load | Body::Stats | Body::Workers { .. } | Body::Loans { .. });
+        if rights == Rights::OtherAccount && !(is_filtered_here || is_public || request.as_submit().is_some()) {
+            return Err(mutirao_auth::other_account_error());
+        }
         let may_be_command = |submit: &Submit| submit.key.is_some() || submit.service.as_str() == "shell";
         let may_touch_commands = match request {
             Body::SubmitWith(with) => {
@@ -184,10 +190,7 @@ impl QueryRelay<'_> {
                 )
             }
         };
-        if may_touch_commands
-            && (!self.access.rights(&mut self.sockets.connections, slot).has_all_methods()
-                || self.core.view().would_expose(link))
-        {
+        if may_touch_commands && (!rights.has_all_methods() || self.core.view().would_expose(link)) {
             return Err(forbidden(
                 "this request may involve a command, so only an admin may have it forwarded to another master; \
                  ask that master directly",

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use mutirao_wire::Host;
 
+use crate::account::{self, ListenerAccount};
 use crate::tls::{Certificates, TlsStream, handshake};
 
 /// The shortest timeout: the operating system does not accept zero.
@@ -38,6 +39,12 @@ impl BlockingStream {
     pub fn connect(to: SocketAddr, timeout: Duration) -> io::Result<BlockingStream> {
         let socket = TcpStream::connect_timeout(&to, timeout)?;
         Ok(BlockingStream::new(socket, Some(Instant::now() + timeout)))
+    }
+
+    /// Identifies the listener of a new connection, as [`account::introduce`] does. Call it before anything else.
+    pub fn introduce(&mut self) -> io::Result<ListenerAccount> {
+        let (local, remote) = (self.socket.local_addr()?, self.socket.peer_addr()?);
+        account::introduce(&mut self.socket, local, remote)
     }
 
     /// Completes a TLS handshake with `host` within `timeout`, if there are certificates.

@@ -171,6 +171,10 @@ impl Transport for TlsStream<TcpStream> {
         self.tls.is_handshaking()
     }
 
+    fn has_peer_certificate(&self) -> bool {
+        self.tls.peer_certificates().is_some()
+    }
+
     fn peer_lifetime(&self) -> Option<CredentialLifetime> {
         Some(CertificateInfo::read(self.tls.peer_certificates()?.first()?)?.lifetime)
     }
