@@ -363,6 +363,21 @@ def test_without_a_cluster_it_starts_one_that_ends_with_the_program(tmp_path):
         until("its files are deleted", lambda: not list(temporary.glob("mutirao-local-*" if how else "*")))  # noqa: B023
 
 
+def test_the_master_of_another_account_is_not_taken_for_its_cluster(program, tmp_path, monkeypatch):
+    # With keys, a master that has another state directory counts as another account's.
+    monkeypatch.setenv("MUTIRAO_ACCOUNT_KEYS", "1")
+    monkeypatch.delenv("NODE_TO", raising=False)
+    (tmp_path / "main.py").write_text("import mutirao; print(mutirao.Executor(1).submit(abs, -5).result())")
+    lines = """
+        PATH=$PATH:/usr/sbin ip link set lo up
+        XDG_STATE_HOME=$PWD/other "$0" master > log 2>&1 & trap "kill $!" EXIT
+        until "$0" status 9101 > /dev/null 2>&1; do sleep 0.1; done
+        "$1" main.py
+    """
+    isolated = ["unshare", "--map-root-user", "--net", "sh", "-ec", lines, program, sys.executable]
+    assert subprocess.check_output(isolated, cwd=tmp_path, text=True, timeout=2 * PATIENCE) == "5\n"
+
+
 def test_in_a_private_cluster_calls_have_the_arguments_and_variables_of_the_program(tmp_path):
     if "NODE_TO" in os.environ:
         pytest.skip("somebody else has a master on the default port")

@@ -9,7 +9,8 @@ use mutirao_auth::Secret;
 use mutirao_store::SealKey;
 use mutirao_wire::Token;
 
-/// The access control settings of a node. By default, everybody who reaches its port may use it.
+/// The access control settings of a node. By default, everybody who reaches its port may use it, except that a node on
+/// loopback keeps commands, apps and files to its own account.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Security {

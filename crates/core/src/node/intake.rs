@@ -12,6 +12,7 @@ use mutirao_wire::{
     Body, Capability, ErrorAnswer, ErrorCode, JobOptions, JobRef, Json, MAX_HOPS, Redirect, ServiceName, Submit,
 };
 
+use super::commands::SHELL;
 use super::subjects::JobIntake;
 
 /// How long a master must be saturated, with no borrowed workers, before it redirects submissions from clients that
@@ -51,7 +52,7 @@ impl JobIntake<'_> {
         if error.is_none() && options.is_some_and(|options| options.copies == Some(2)) {
             error = self.replication().replication_error(submit, is_newer(), now);
         }
-        if let Some(error) = error {
+        if let Some(error) = error.or_else(|| self.key_error(submit)) {
             return Some(Body::Error(Box::new(error)));
         }
         // Never redirect a job that belongs to a batch, has already uploaded its files here, or must run on local
@@ -76,10 +77,22 @@ impl JobIntake<'_> {
         Some(Body::Redirect(Box::new(Redirect { task: "SUBMIT".to_owned(), target, hops: submit.hops + 1, reason })))
     }
 
+    /// Without a secret, another account may take a key first, and its job's result must not pass for a command's.
+    fn key_error(&self, submit: &Submit) -> Option<ErrorAnswer> {
+        if self.own.protected || submit.service.as_str() != SHELL {
+            return None;
+        }
+        let (_, service, _) = self.queue.class_of(self.queue.find(&JobRef::Key(submit.key.clone()?))?)?;
+        (service.as_str() != SHELL).then(|| {
+            let detail = format!("a job of the service {service} has this key; nothing was accepted. Use another key");
+            ErrorAnswer::new("SUBMIT", ErrorCode::BadField, detail)
+        })
+    }
+
     /// The best other master for a job from the client on this link. A command stays with this master's account.
     fn redirect_target(&self, link: LinkId, submit: &Submit) -> Option<ConnectedMaster<'_>> {
         let targets = self.availability().redirect_targets(self.load, |at| self.outbox.can_reach(link, at));
-        let is_command = submit.service.as_str() == super::commands::SHELL;
+        let is_command = submit.service.as_str() == SHELL;
         targets.into_iter().find(|master| !is_command || !self.outbox.links.is_other_account(master.link))
     }
 

@@ -1,7 +1,9 @@
 //! Finds out what holds a local port, and whether a listener is exposed to other machines. Linux only.
 
 use std::fs;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
+
+use mutirao_transport::account::parse_proc_address;
 
 /// The state code of a listening socket in `/proc/net/tcp` (include/net/tcp_states.h).
 pub(crate) const TCP_LISTEN: &str = "0A";
@@ -43,21 +45,11 @@ fn is_open_in_table(table: &str, port: u16) -> Option<bool> {
     found.map(|(ip, ..)| !ip.to_canonical().is_loopback()).reduce(|one, other| one || other)
 }
 
-/// Parses a socket's local address and its state code from a line of `/proc/net/tcp`. The address is the second
-/// field, such as `0100007F:238D`, and consists of 32-bit words in native byte order.
+/// Parses a socket's local address and its state code from a line of `/proc/net/tcp`.
 pub(crate) fn parse_socket(line: &str) -> Option<(IpAddr, u16, &str)> {
     let mut fields = line.split_ascii_whitespace().skip(1);
-    let (ip, port) = fields.next()?.split_once(':')?;
-    let state = fields.nth(1)?;
-    let word = |at: usize| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
-    let ip = match ip.len() {
-        8 => IpAddr::from(word(0)?),
-        _ => {
-            let words = [word(0)?, word(8)?, word(16)?, word(24)?];
-            IpAddr::from(Ipv6Addr::from(<[u8; 16]>::try_from(words.concat()).ok()?))
-        }
-    };
-    Some((ip, u16::from_str_radix(port, 16).ok()?, state))
+    let address = parse_proc_address(fields.next()?)?;
+    Some((address.ip(), address.port(), fields.nth(1)?))
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@
 mod owners;
 
 use std::io::{self, Write};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Mutex;
 
 use mutirao_auth::AccountKey;
@@ -73,6 +73,17 @@ pub fn is_own_listener(address: SocketAddr) -> bool {
 pub fn is_own_caller(local: SocketAddr, remote: SocketAddr) -> bool {
     let (local, remote) = (canonical(local), canonical(remote));
     is_on_this_machine(local, remote) && owners::of_caller(local, remote) == Some(user_id())
+}
+
+/// Parses an address of `/proc/net/tcp`, such as `0100007F:238D`. It consists of 32-bit words in native byte order.
+pub fn parse_proc_address(text: &str) -> Option<SocketAddr> {
+    let (ip, port) = text.split_once(':')?;
+    let word = |at: usize| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
+    let ip = match ip.len() {
+        8 => IpAddr::from(word(0)?),
+        _ => IpAddr::from(<[u8; 16]>::try_from([word(0)?, word(8)?, word(16)?, word(24)?].concat()).ok()?),
+    };
+    Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
 }
 
 fn is_on_this_machine(local: SocketAddr, remote: SocketAddr) -> bool {

@@ -12,6 +12,8 @@ use rustix::io::Errno;
 use rustix::net::netlink::SOCK_DIAG;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
 
+use super::{canonical, parse_proc_address};
+
 /// From include/net/tcp_states.h.
 const TCP_LISTEN: u8 = 10;
 
@@ -152,18 +154,7 @@ fn parse_line(line: &str) -> Option<(SocketAddr, SocketAddr, FoundSocket)> {
     let [_, local, remote, state, _, _, _, user, _, inode, ..] = fields[..] else { return None };
     let state = u8::from_str_radix(state, 16).ok()?;
     let socket = FoundSocket { state, user: user.parse().ok()?, inode: inode.parse().ok()? };
-    Some((parse_address(local)?, parse_address(remote)?, socket))
-}
-
-/// Parses an address of `/proc/net/tcp`, such as `0100007F:238D`. It consists of 32-bit words in native byte order.
-fn parse_address(text: &str) -> Option<SocketAddr> {
-    let (ip, port) = text.split_once(':')?;
-    let word = |at: usize| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
-    let ip = match ip.len() {
-        8 => IpAddr::from(word(0)?),
-        _ => IpAddr::from(<[u8; 16]>::try_from([word(0)?, word(8)?, word(16)?, word(24)?].concat()).ok()?),
-    };
-    Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+    Some((canonical(parse_proc_address(local)?), canonical(parse_proc_address(remote)?), socket))
 }
 
 #[cfg(test)]
@@ -171,7 +162,6 @@ mod tests {
     use std::io::Read;
     use std::net::{TcpListener, TcpStream};
 
-    use super::super::canonical;
     use super::*;
 
     #[test]
