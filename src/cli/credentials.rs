@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{env, fs};
 
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, Command, FromArgMatches};
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use mutirao_auth::{AnyClaims, Claims, Secret, SecretError, TokenError, TokenRequest, TokenRole, inspect};
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_client::credentials::{Credentials, TokenSource};
@@ -50,6 +50,10 @@ pub(crate) struct CredentialArgs {
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     tls_key: Option<PathBuf>,
 
+    /// Send the token to another machine even without TLS. For trusted networks only
+    #[arg(long, value_name = "BOOL")]
+    insecure: Option<bool>,
+
     /// Whether the token file and the secret file were typed. They then override the environment.
     #[arg(skip)]
     typed: [bool; 2],
@@ -80,7 +84,10 @@ impl CredentialArgs {
         if command.get_arguments().all(|arg| arg.get_long() != Some("to")) {
             return command;
         }
-        command.args(options.get_arguments())
+        // `class record` has an `--insecure` of its own.
+        let is_new = |new: &&Arg| command.get_arguments().all(|own| own.get_id() != new.get_id());
+        let added = Vec::from_iter(options.get_arguments().filter(is_new));
+        command.args(added)
     }
 
     /// Extracts the credential options of the invoked subcommand. Returns `None` if it does not contact a node.
@@ -137,7 +144,11 @@ impl CredentialArgs {
             token.warn_of_expiry();
         }
         certificates.iter().for_each(Certificates::warn_of_expiry);
-        mutirao_cli_support::credentials::set(Credentials { login, certificates });
+        mutirao_cli_support::credentials::set(Credentials {
+            login,
+            certificates,
+            is_insecure: self.insecure == Some(true),
+        });
         Ok(())
     }
 

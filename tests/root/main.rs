@@ -20,6 +20,7 @@ mod sprints;
 #[path = "../support/mod.rs"]
 mod support;
 mod terminal;
+mod tokens;
 mod tutorial;
 mod user_files;
 mod year;

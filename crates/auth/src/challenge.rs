@@ -3,13 +3,21 @@
 //! The key is normally the cluster secret. A worker that has only a token uses the token as the key, and sends it
 //! without its signature, which the master recomputes from the secret. An impostor master therefore learns nothing
 //! useful.
+//!
+//! Over HTTP only the caller gives a proof, for a nonce that the node has issued on the same connection.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use mutirao_wire::Token;
+use mutirao_wire::{Address, ErrorAnswer, Token};
 use ring::hmac;
 use subtle::ConstantTimeEq;
 
-use super::SecretKey;
+use super::{Rights, SecretKey, TokenAuthority, unauthorized};
+
+/// The HTTP authentication scheme of proofs. Alone in `Authorization`, it asks for a nonce.
+pub const PROOF_SCHEME: &str = "Mutirao-Proof";
+
+/// Takes the place of the caller's nonce over HTTP.
+const HTTP_NONCE: &str = "http";
 
 /// The side that gives a proof. The two sides' proofs differ, so that one cannot be replayed as the other.
 #[derive(Clone, Copy, Debug)]
@@ -41,6 +49,50 @@ impl Challenge {
     /// Checks a proof in constant time.
     pub fn verify_proof(&self, side: ProofSide, nonce: &str, proof: &str) -> bool {
         self.proof(side, nonce).as_bytes().ct_eq(proof.as_bytes()).into()
+    }
+}
+
+/// The text of a challenge's addresses.
+pub fn join_addresses(addresses: &[Address]) -> String {
+    addresses.iter().map(Address::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// Checks that a challenge was not relayed: the addresses in `to`, if any, must include one of the callee's `own`.
+pub fn check_called(to: &[Address], own: &[Option<Address>]) -> Result<(), ErrorAnswer> {
+    match to.first() {
+        Some(first) if !own.iter().flatten().any(|own| to.contains(own)) => Err(unauthorized(format!(
+            "{first} is not this node's address; if that port is forwarded, start the node with --advertise"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// The value of `Authorization` that proves `token` on the connection that got `nonce`.
+pub fn http_proof(token: &Token, nonce: &str, to: &[Address]) -> String {
+    let to = join_addresses(to);
+    let proof = Challenge::new(token, HTTP_NONCE, &to).proof(ProofSide::Caller, nonce);
+    format!("{PROOF_SCHEME} {} {proof} {to}", unsigned(token))
+}
+
+impl TokenAuthority {
+    /// Verifies what follows the scheme in an [`http_proof`], and returns the token's rights. `nonce` is the
+    /// connection's unused nonce, and `own` are this node's addresses.
+    pub fn check_http_proof(
+        &self,
+        text: &str,
+        nonce: Option<String>,
+        own: &[Option<Address>],
+        now: u64,
+    ) -> Result<Rights, ErrorAnswer> {
+        let invalid = || unauthorized("the proof was made with another secret, or for another connection");
+        let mut words = text.split_whitespace();
+        let ((claims, proof), nonce) = words.next().zip(words.next()).zip(nonce).ok_or_else(invalid)?;
+        let to = words.next().unwrap_or_default();
+        let called: Result<Vec<Address>, _> = to.split_terminator(',').map(str::parse).collect();
+        check_called(&called.map_err(|_| invalid())?, own)?;
+        let fits = |token: &Token| Challenge::new(token, HTTP_NONCE, to).verify_proof(ProofSide::Caller, &nonce, proof);
+        let token = self.secret()?.accepted().iter().map(|key| key.append_signature(claims)).find(fits);
+        self.check(&token.ok_or_else(invalid)?, now)
     }
 }
 
@@ -83,6 +135,26 @@ impl SecretKey {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{Revocations, Secret, TokenRequest, TokenRole};
+
+    #[test]
+    fn an_http_proof_fits_one_secret_one_nonce_and_one_node() {
+        let secret = |byte| Secret::new([byte; 32]).unwrap();
+        let token = secret(b'a').issue(&TokenRequest::new(TokenRole::Admin)).unwrap();
+        let field = http_proof(&token, "1", &["a:1".parse().unwrap()]);
+        assert!(!field.contains(token.expose()));
+        let fits = |byte, nonce: Option<&str>, own: &str, text: &str| {
+            let node = TokenAuthority { secret: Some(secret(byte)), has_token: false, revoked: Revocations::default() };
+            node.check_http_proof(text, nonce.map(str::to_owned), &[own.parse().ok()], 0).is_ok()
+        };
+        let text = field.strip_prefix(PROOF_SCHEME).unwrap();
+        assert!(fits(b'a', Some("1"), "a:1", text));
+        assert!(!fits(b'b', Some("1"), "a:1", text));
+        assert!(!fits(b'a', Some("2"), "a:1", text));
+        assert!(!fits(b'a', None, "a:1", text));
+        assert!(!fits(b'a', Some("1"), "b:1", text));
+        assert!(!fits(b'a', Some("1"), "b:1", text.strip_suffix("a:1").unwrap()));
+    }
 
     #[test]
     fn a_proof_fits_one_key_one_side_one_pair_of_nonces_and_one_address() {

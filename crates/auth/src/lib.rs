@@ -13,7 +13,7 @@
 //!   ticket       lets a node transfer the files of one job
 //!   authority    decides whether a token is currently accepted
 //!   rights       what a caller may do
-//!   challenge    two nodes prove to each other that they know a key, without sending it
+//!   challenge    two programs prove that they know a key, without sending it
 //!   account_key  proves a local account to a node without a secret
 //!   revocations  tokens that are no longer accepted
 //! ```
@@ -32,10 +32,10 @@ mod ticket;
 mod token;
 mod user;
 
-pub use authority::{REVOKED_TOKEN, TokenAuthority};
 pub use account_key::AccountKey;
+pub use authority::{REVOKED_TOKEN, TokenAuthority};
 pub use challenge::{Challenge, ProofSide};
-pub use challenge::{is_marked, marked_nonce, unsigned};
+pub use challenge::{PROOF_SCHEME, check_called, http_proof, is_marked, join_addresses, marked_nonce, unsigned};
 use mutirao_wire::{ErrorAnswer, ErrorCode};
 pub use neighbour::{AnyClaims, NeighbourClaims};
 pub use revocations::Revocations;

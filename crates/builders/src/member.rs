@@ -269,5 +269,8 @@ fn own_client(setup: &Setup, mut bound: SocketAddr) -> Client {
     let certificates = setup.security.certificates.clone().filter(Certificates::has_authority);
     // With TLS, connect by the advertised address, because the node's certificate is issued for that name.
     let named = setup.config.advertise.clone().filter(|_| certificates.is_some());
-    Client::with_credentials(named.unwrap_or_else(|| Address::of(bound)), Credentials { login, certificates })
+    Client::with_credentials(
+        named.unwrap_or_else(|| Address::of(bound)),
+        Credentials { login, certificates, is_insecure: false },
+    )
 }

@@ -101,7 +101,9 @@ impl AskError {
     /// Whether the same request may succeed later. If the connection was lost, it may have been carried out already.
     pub fn retry(&self) -> bool {
         match self {
-            AskError::Connection(ConnectionError::Tls(..) | ConnectionError::OlderMaster(..)) => false,
+            AskError::Connection(
+                ConnectionError::Tls(..) | ConnectionError::Unencrypted(_) | ConnectionError::OlderMaster(..),
+            ) => false,
             AskError::Connection(_) | AskError::Redirected(_) | AskError::Unsure(..) => true,
             AskError::Refused(_, answer) => answer.retry,
             _ => false,
@@ -143,7 +145,7 @@ impl AskError {
     #[doc(hidden)]
     pub fn is_denied(&self) -> bool {
         matches!(self, AskError::Refused(_, answer) if is_denial(&answer.code))
-            || matches!(self, AskError::Connection(ConnectionError::Tls(..)))
+            || matches!(self, AskError::Connection(ConnectionError::Tls(..) | ConnectionError::Unencrypted(_)))
     }
 
     /// Whether the node refused with this error code.

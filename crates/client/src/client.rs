@@ -98,10 +98,17 @@ impl Client {
         self
     }
 
-    /// The token for a protected node. Nodes to which a call is redirected get it too.
+    /// The token for a protected node. Nodes to which a call is redirected get it too. It goes to another machine
+    /// only with [`Client::tls`] or [`Client::insecure`].
     pub fn token(mut self, token: Token) -> Client {
         self.node.disconnect();
         self.node.credentials.login = Some(TokenSource::Fixed(token));
+        self
+    }
+
+    /// Lets the token go to other machines without TLS, like `--insecure`. Whoever can read the network can then use it.
+    pub fn insecure(mut self) -> Client {
+        self.node.credentials.is_insecure = true;
         self
     }
 

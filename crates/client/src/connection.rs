@@ -16,6 +16,7 @@ use crossbeam_channel::bounded;
 use mutirao_os::PROGRAM;
 use mutirao_transport::account::ListenerAccount;
 use mutirao_transport::blocking::{BlockingStream, MIN_TIMEOUT, is_timeout};
+use mutirao_transport::exposure::ExposedToken;
 use mutirao_wire as wire;
 use mutirao_wire::{Address, Body, Capability, ErrorAnswer, ErrorCode, Host};
 use serde::de::IgnoredAny;
@@ -117,11 +118,21 @@ pub enum ConnectionError {
     )]
     #[doc(hidden)]
     OtherAccount(Address),
+    /// The node is on another machine, and the connection has no TLS, so the token was not sent. See
+    /// [`Client::insecure`](crate::Client::insecure).
+    #[error("{}", ExposedToken(.0.clone()))]
+    Unencrypted(Address),
     /// The master is too old for this option of the job. The job was not sent.
     #[error(
         "the master at {0} has an older version, which does not know {1}, so the job was not sent; upgrade that master, or name a newer one"
     )]
     OlderMaster(Address, &'static str),
+}
+
+impl From<ExposedToken> for ConnectionError {
+    fn from(ExposedToken(address): ExposedToken) -> ConnectionError {
+        ConnectionError::Unencrypted(address)
+    }
 }
 
 impl ConnectionError {

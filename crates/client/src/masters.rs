@@ -10,6 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mutirao_transport::account;
+use mutirao_transport::blocking::BlockingStream;
 use mutirao_wire::{
     Address, AddressError, Body, Capability, HelloAnswer, JobRef, NodeEntry, NodesAnswer, NodesQuery, Presence, Role,
     ServerId, Status,
@@ -153,9 +154,14 @@ impl KnownMasters {
         self.state().masters.iter().filter(|master| master.is_named).count() > 1
     }
 
-    /// Whether this address was discovered through another master, rather than given by the user.
-    pub(crate) fn is_discovered(&self, address: &Address) -> bool {
-        self.state().find_mut(address).is_some_and(|master| !master.is_named)
+    /// The addresses that a challenge on this connection names, which stop an impostor from relaying it to a real
+    /// master. An address that the user chose is left out, because it may be a forwarded port, which the master would
+    /// not recognise as its own.
+    pub(crate) fn challenge_addresses(&self, address: &Address, stream: &BlockingStream) -> Vec<Address> {
+        if self.state().find_mut(address).is_none_or(|master| master.is_named) {
+            return Vec::new();
+        }
+        [address.clone()].into_iter().chain(stream.socket.peer_addr().map(Address::of)).collect()
     }
 
     /// Records that the master at this address, which needs no token, belongs to this account.
@@ -166,7 +172,8 @@ impl KnownMasters {
 
     /// Whether this address was discovered through a master of this account.
     pub(crate) fn is_discovered_by_own_account(&self, address: &Address) -> bool {
-        self.is_discovered(address) && self.state().is_own_account
+        let mut known = self.state();
+        known.is_own_account && known.find_mut(address).is_some_and(|master| !master.is_named)
     }
 
     /// Whether discovery has succeeded at least once.

@@ -4,6 +4,7 @@
 use std::fmt::Display;
 
 use mutirao_client::ask::AskError;
+use mutirao_client::connection::ConnectionError;
 use mutirao_conventions::expiry::remedy;
 use mutirao_dashboard::health::{self, DiskTrouble, FindingLevel, HealthDisplay};
 use mutirao_dashboard::{GpuOverview, LabPresence};
@@ -184,7 +185,9 @@ pub(crate) fn unanswered(error: &AskError) -> DoctorFinding {
 }
 
 pub(crate) fn peer_list_failed(error: &AskError) -> DoctorFinding {
-    let solution = if error.is_denied() {
+    let solution = if matches!(error, AskError::Connection(ConnectionError::Unencrypted(_))) {
+        "pass --tls-ca, the node's secret with --secret-file, or --insecure"
+    } else if error.is_denied() {
         "pass the node's secret with --secret-file, or use a client token"
     } else {
         "try again"

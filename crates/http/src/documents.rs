@@ -12,7 +12,7 @@ macro_rules! embed {
 
 const ASSETS: &[(&str, &str)] = embed! {
     "icon.svg" "docs.css" "docs.js" "dashboard.css" "farms.css" "actions.js" "api.js" "dashboard.js" "dom.js"
-    "events.js" "farms.js" "favours.js" "format.js" "history.js" "jobs.js" "loans.js" "model.js" "queue.js"
+    "events.js" "exposure.js" "farms.js" "favours.js" "format.js" "history.js" "jobs.js" "loans.js" "model.js" "queue.js"
     "selection.js" "shell.js" "stream.js" "proxy.css" "proxy.js"
     "attention.js" "guests.js" "circles.js" "gpus.js" "timeline-guests.js" "overview.css"
     "views.js" "views.css" "apps.js" "batches.js" "parts.js" "records.js" "schedules.js" "values.js"

@@ -9,10 +9,11 @@ use std::time::Duration;
 use mutirao_auth::Rights;
 use mutirao_http_framing::Head;
 use mutirao_wire::time::parse_duration;
-use mutirao_wire::{Address, DEFAULT_CALL, MAX_CALL, ServiceName};
+use mutirao_wire::{Address, DEFAULT_CALL, MAX_CALL, ServiceName, Token};
 
 use super::context::RequestContext;
 use super::routes::HttpRoute;
+use super::tokens::parse_authorization;
 use super::{HttpCaller, NodeView, Response};
 
 const CALL: &str = "/rpc/{service}/{method}";
@@ -36,8 +37,8 @@ pub struct ForwardedRequest {
     pub is_other_account: bool,
     /// Whether the caller has used TLS.
     pub is_encrypted: bool,
-    /// Whether the caller presented a token, valid or not.
-    pub has_token: bool,
+    /// The token that the caller presented, valid or not. It is not among the `fields`.
+    pub token: Option<Token>,
     /// The fallback response, which redirects the caller to the master.
     pub redirect: Response,
 }
@@ -72,20 +73,25 @@ pub(super) fn request(route: &HttpRoute, context: &RequestContext<'_>) -> Option
         return None;
     }
     let target = if head.query.is_empty() { head.path.to_owned() } else { format!("{}?{}", head.path, head.query) };
-    let passed = |name| head.field(name).map(|value| format!("{name}: {value}\r\n"));
+    // The token goes into a header again, and a decoded password may contain line breaks.
+    let is_printable = |token: &Token| token.expose().bytes().all(|byte| byte.is_ascii_graphic());
+    let token = |field| parse_authorization(field).filter(is_printable).unwrap_or_else(|| Token::new("invalid"));
     let timeout = context.parameter("timeout").and_then(|timeout| parse_duration(&timeout));
     Some(ForwardedRequest {
         redirect: context.redirect_to_master(&master, &target),
         master,
         method: route.method,
         target,
-        fields: ["authorization", "x-redirect-count"].into_iter().filter_map(passed).collect(),
+        fields: head
+            .field("x-redirect-count")
+            .map(|count| format!("x-redirect-count: {count}\r\n"))
+            .unwrap_or_default(),
         body: context.body.to_vec(),
         timeout: timeout.unwrap_or(DEFAULT_CALL).min(MAX_CALL),
         caller: caller.ip,
         is_other_account: caller.rights == Rights::OtherAccount,
         is_encrypted: caller.encrypted,
-        has_token: head.field("authorization").is_some(),
+        token: head.field("authorization").map(token),
     })
 }
 

@@ -28,8 +28,16 @@ impl ProxyGate {
         self.0.is_protected()
     }
 
-    /// Authorises a request. The error explains how to get access. `wall` is the time since 1970.
-    pub fn admit(&self, head: &Head<'_>, peer: IpAddr, needs: Permission, wall: Duration) -> Result<(), Response> {
+    /// Authorises a request. The error explains how to get access. `wall` is the time since 1970, and
+    /// `may_prompt` says whether a browser may be asked for a token.
+    pub fn admit(
+        &self,
+        head: &Head<'_>,
+        peer: IpAddr,
+        may_prompt: bool,
+        needs: Permission,
+        wall: Duration,
+    ) -> Result<(), Response> {
         let cross_site =
             |_| Response::refusal(403, "pages of other sites may not use this proxy's routes; open /proxy/");
         AllowedSites::default().check_origin(head).map_err(cross_site)?;
@@ -39,7 +47,9 @@ impl ProxyGate {
         let missing =
             || unauthorized("this proxy is protected; send a token from `mutirao admin token` as a bearer token");
         let token = head.field("authorization").and_then(parse_authorization).ok_or_else(missing);
-        token.and_then(|token| self.0.check(&token, wall.as_secs())?.require(needs)).map_err(|it| refuse(head, it))
+        token
+            .and_then(|token| self.0.check(&token, wall.as_secs())?.require(needs))
+            .map_err(|it| refuse(head, it, may_prompt))
     }
 }
 
@@ -80,8 +90,9 @@ mod tests {
     fn without_a_secret_only_loopback_addresses_get_in() {
         let mut space = field_space();
         let head = Head::parse(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n", &mut space).unwrap().unwrap();
-        let admits =
-            |ip: &str| ProxyGate::new(None).admit(&head, ip.parse().unwrap(), Permission::Read, Duration::ZERO).is_ok();
+        let admits = |ip: &str| {
+            ProxyGate::new(None).admit(&head, ip.parse().unwrap(), true, Permission::Read, Duration::ZERO).is_ok()
+        };
         assert_eq!(["::1", "::ffff:127.0.0.1", "192.0.2.1", "2001:db8::1"].map(admits), [true, true, false, false]);
     }
 }

@@ -41,10 +41,15 @@ pub struct HttpCaller {
     /// The token from which `rights` were derived. It is cached because clients resend it, and comparing is cheaper
     /// than verifying.
     pub(super) credential: Option<Token>,
+    /// The nonce that this connection was given for a proof, until it is used.
+    pub(super) nonce: Option<String>,
+    /// Whether a browser may be asked for a token on this connection.
+    pub may_prompt: bool,
 }
 
 impl HttpCaller {
     pub fn new(ip: IpAddr, local: SocketAddr, encrypted: bool, rights: Rights) -> HttpCaller {
+        let may_prompt = encrypted || ip.is_loopback() || ip == local.ip();
         HttpCaller {
             ip,
             local,
@@ -53,6 +58,8 @@ impl HttpCaller {
             has_certificate: false,
             rights,
             credential: None,
+            nonce: None,
+            may_prompt,
         }
     }
 

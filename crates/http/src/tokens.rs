@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use mutirao_auth::{
-    AnyClaims, Claims, Rights, Secret, TokenError, TokenRequest, TokenRole, forbidden, other_account_error,
-    unauthorized,
+    AnyClaims, Claims, PROOF_SCHEME, Rights, Secret, TokenError, TokenRequest, TokenRole, forbidden,
+    other_account_error, unauthorized,
 };
 use mutirao_http_framing::Head;
-use mutirao_wire::{Auth, Body, ErrorAnswer, ErrorCode, Permission, ServerId, Token};
+use mutirao_wire::{Address, Auth, Body, ErrorAnswer, ErrorCode, Permission, ServerId, Token};
 use serde::Deserialize;
 use serde_json::json;
 use subtle::ConstantTimeEq;
 
 use super::answers::AnswerFormat;
 use super::context::{HandlerResult, RequestContext, RouteAction, ask_core, respond};
-use super::response::accepts;
+use super::response::{TEXT, accepts};
 use super::{HttpCaller, NodeView, PendingAction, Response};
 
 /// Authenticates the current request. Rights do not carry over from earlier requests, because a proxy may multiplex
@@ -27,19 +27,29 @@ pub(super) fn authenticate(caller: &mut HttpCaller, head: &Head<'_>, view: NodeV
     if let (Some(presented), Some(known)) = (presented, &caller.credential)
         && bool::from(presented.as_bytes().ct_eq(known.expose().as_bytes()))
     {
-        return view.authority.recheck(&caller.rights, now).map_err(|error| refuse(head, error));
+        return view.authority.recheck(&caller.rights, now).map_err(|error| refuse(head, error, caller.may_prompt));
     }
     caller.rights = caller.basic_rights.clone();
     caller.credential = None;
     if view.authority.checks_accounts && !caller.has_certificate {
         identify_account(caller, head, view);
     }
-    if let Some(presented) = presented {
-        let token = parse_authorization(presented)
-            .ok_or_else(|| unauthorized("Authorization is invalid; expected `Bearer TOKEN`"));
-        caller.rights = token.and_then(|token| view.authority.check(&token, now)).map_err(|it| refuse(head, it))?;
-        caller.credential = Some(Token::new(presented));
-    }
+    let Some(presented) = presented else { return Ok(()) };
+    let rights = match presented.strip_prefix(PROOF_SCHEME) {
+        Some("") => {
+            let challenge = format!("{PROOF_SCHEME} {}", caller.nonce.insert(mutirao_auth::nonce()));
+            return Err(Response::new(TEXT, &[]).status(401).with_header("WWW-Authenticate", &challenge));
+        }
+        Some(proof) => {
+            let own = [Some(Address::of(caller.local)), view.node.config().advertise.clone()];
+            view.authority.check_http_proof(proof, caller.nonce.take(), &own, now)
+        }
+        None => parse_authorization(presented)
+            .ok_or_else(|| unauthorized("Authorization is invalid; expected `Bearer TOKEN`"))
+            .and_then(|token| view.authority.check(&token, now)),
+    };
+    caller.rights = rights.map_err(|error| refuse(head, error, caller.may_prompt))?;
+    caller.credential = Some(Token::new(presented));
     Ok(())
 }
 
@@ -77,17 +87,26 @@ pub(super) fn parse_authorization(authorization: &str) -> Option<Token> {
 /// Checks that the caller has a route's permission. With `None`, any token suffices.
 pub(super) fn authorize(caller: &HttpCaller, head: &Head<'_>, permission: Option<Permission>) -> Result<(), Response> {
     let any = if caller.rights.claims().is_some() { Permission::Public } else { Permission::Read };
-    caller.rights.require(permission.unwrap_or(any)).map_err(|error| refuse(head, error))
+    caller.rights.require(permission.unwrap_or(any)).map_err(|error| refuse(head, error, caller.may_prompt))
 }
 
 /// Builds the response for an authentication error. A browser cannot send a bearer token when it opens a page, so it
-/// gets a Basic challenge, which prompts for a password.
-pub(super) fn refuse(head: &Head<'_>, error: ErrorAnswer) -> Response {
+/// gets a Basic challenge, which prompts for a password, unless the token would cross the network unencrypted.
+pub(super) fn refuse(head: &Head<'_>, error: ErrorAnswer, may_prompt: bool) -> Response {
     let response = Response::from(error);
-    if response.status == 401 && (accepts(head, "accept", "text/html") || head.path.contains("/assets/")) {
+    if response.status != 401 || !(accepts(head, "accept", "text/html") || head.path.contains("/assets/")) {
+        return response;
+    }
+    // The browser's own connection may end at a tunnel or a container's port on its machine, or at a proxy with TLS.
+    let is_relayed = ["localhost", "127.0.0.1", "[::1]"].contains(&head.host_name())
+        || head.field("x-forwarded-proto") == Some("https");
+    if may_prompt || is_relayed {
         return response.with_header("WWW-Authenticate", "Basic realm=\"Enter a token as the password\"");
     }
-    response
+    Response::from(unauthorized(
+        "this page needs a token, which your browser would send to another machine unencrypted; use TLS or an SSH \
+         tunnel, or on a trusted network start the server with --insecure",
+    ))
 }
 
 /// The secret of this node, and the claims of the caller.

@@ -28,7 +28,7 @@ pub use directories::{
     sync_file_data,
 };
 pub use network_disks::{MAX_REFRESHED, current_entry, current_metadata, disk_time, refresh_tree};
-pub use permissions::{copy_extended_attributes, has_own_acl, is_write_protected, user_id};
+pub use permissions::{copy_extended_attributes, has_own_acl, is_write_protected, make_stdout_private, user_id};
 pub use program::{InvokedName, PROGRAM};
 pub use removal::remove_all;
 pub use replacement::{CommitMode, replace, replace_private};

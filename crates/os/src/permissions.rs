@@ -1,8 +1,12 @@
-//! File permission checks, and copying of access control lists and other extended attributes.
+//! File permission checks, making standard output private, and copying of access control lists and other extended attributes.
 
 use std::fs::File;
 use std::io;
 use std::path::Path;
+
+/// The extended attribute that holds a file's access control list on Linux.
+#[cfg(any(target_os = "linux", target_os = "macos"))]
+const ACL: &[u8] = b"system.posix_acl_access";
 
 /// The effective user id. 0 on Windows, like the owner in a [`FileStamp`](crate::FileStamp).
 pub fn user_id() -> u32 {
@@ -36,13 +40,37 @@ pub fn has_own_acl(_path: &Path) -> bool {
     false
 }
 
+/// If standard output is a regular file, removes all access to it but its owner's. Call it before printing a
+/// credential. Fails if others could still read the file. It does nothing on Windows.
+pub fn make_stdout_private() -> io::Result<()> {
+    #[cfg(unix)]
+    {
+        use rustix::fs::{FileType, Mode, fchmod, fstat};
+
+        let stdout = io::stdout();
+        let found = fstat(&stdout)?;
+        if !FileType::from_raw_mode(found.st_mode).is_file() {
+            return Ok(());
+        }
+        if found.st_mode & 0o077 != 0 {
+            fchmod(&stdout, Mode::from_raw_mode(found.st_mode & 0o700))?;
+        }
+        // Without group bits the list grants nothing, but a later `chmod` would bring its entries back.
+        #[cfg(target_os = "linux")]
+        let _ = rustix::fs::fremovexattr(&stdout, ACL);
+        if fstat(&stdout)?.st_mode & 0o077 != 0 {
+            return Err(io::Error::other("its file system ignores permissions"));
+        }
+    }
+    Ok(())
+}
+
 /// Copies the extended attributes of `from` to `to`. Only failing to copy an ACL is an error. On a file with an ACL,
 /// the mode's group bits hold the ACL's mask, so without the ACL they could give the group access that it did not have.
 #[cfg(any(target_os = "linux", target_os = "macos"))]
 pub fn copy_extended_attributes(from: &Path, to: &File) -> io::Result<()> {
     use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr, listxattr};
 
-    const ACL: &[u8] = b"system.posix_acl_access";
     let read = |call: &dyn Fn(&mut [u8]) -> rustix::io::Result<usize>| {
         let with_capacity = |size| {
             let mut bytes = vec![0; size];

@@ -48,6 +48,8 @@ impl Default for StorageConfig {
 pub struct ProtocolConfig {
     /// Whether gossip over UDP is disabled, so that a master opens no UDP port for it.
     pub no_udp: bool,
+    /// Whether browsers on other machines are asked for a token even without TLS.
+    pub is_insecure: bool,
     /// The identities used in generation 2026/2 of the course protocol, and the nodes that are known to use it.
     pub course: course::CourseSettings,
     /// The format of reports to the course's supervisor.

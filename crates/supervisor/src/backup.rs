@@ -110,6 +110,9 @@ pub fn save(
     if fs::metadata(file).is_ok_and(|it| !it.is_file()) {
         Err("the path exists and is not a regular file")?;
     }
+    // A name such as `/dev/stdout` stands for an open file. Replace that file, and not the system's link to it.
+    let is_descriptor = file.starts_with("/dev") || file.starts_with("/proc");
+    let file = &if is_descriptor { canonical(file) } else { file.to_owned() };
     let folder = file.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut part = tempfile::Builder::new().prefix(".mutirao-backup-").tempfile_in(folder)?;
     remote(master, "/backup".to_owned()).stream("the backup", &mut part)?;

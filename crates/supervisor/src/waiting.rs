@@ -64,6 +64,7 @@ pub fn running_jobs(home: &LabHome, master: &str, is_selected: &dyn Fn(&str) -> 
     let credentials = Credentials {
         login: Some(TokenSource::Fixed(TokenFile::read(&home.path("client.token"))?.0)),
         certificates: Some(Certificates::files().authority(home.path("ca.pem")).load()?),
+        is_insecure: false,
     };
     let mut connection = Connection::new(master.parse()?, Duration::from_secs(5)).with_credentials(credentials);
     if !list_workers(&mut connection)?.1.iter().any(|view| view.running > 0 && is_selected(view.worker.as_str())) {

@@ -6,6 +6,7 @@
 //!   tls          the TLS layer: certificate loading, verification and renewal
 //!   blocking     blocking connections and an HTTP client, for threads and programs
 //!   account      whether the other end of a connection belongs to this account
+//!   exposure     keeps tokens off unencrypted connections to other machines
 //!   routes       the current addresses of a lab's masters
 //!   token_file   reloads a token file;  expiry: warns before tokens and certificates expire
 //! ```
@@ -13,6 +14,7 @@
 pub mod account;
 pub mod blocking;
 pub mod expiry;
+pub mod exposure;
 pub mod routes;
 pub mod stream;
 pub mod tls;

@@ -17,7 +17,7 @@ use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MAX_LINE_BYTES, Token, liter
 
 use crate::cli::credentials::{read_any_token, read_secret};
 use crate::cli::node_args::RequestArgs;
-use crate::cli::output::command_output::CommandOutput;
+use crate::cli::output::command_output::{CommandOutput, prepare_for_credential};
 use crate::cli::{exit, lab, path};
 
 type TokenCommandResult = Result<u8, Box<dyn std::error::Error>>;
@@ -113,6 +113,7 @@ pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
 
 /// Issues a token and prints it.
 pub(crate) fn run(args: TokenArgs) -> CliResult {
+    prepare_for_credential()?;
     issue(args).map_err(CommandError::usage)
 }
 

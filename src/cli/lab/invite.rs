@@ -28,7 +28,7 @@ use super::circles::{self, CircleRevocation};
 use super::{WHEN_JOBS_LEAVE, refusal};
 use crate::cli::admin::token::parse_ttl;
 use crate::cli::node_args::RequestArgs;
-use crate::cli::output::command_output::{CommandOutput, OutputStyle};
+use crate::cli::output::command_output::{CommandOutput, OutputStyle, prepare_for_credential};
 use crate::cli::output::table::{TableColumns, grid};
 
 /// A hint for IPv6-only networks, since a master only listens on IPv4 by default.
@@ -155,6 +155,7 @@ pub(crate) fn run(args: &InviteArgs) -> CliResult<CommandOutput> {
         let invite = || Ok(issue(&home, &machine, args, SSH_TTL).map_err(|error| error.cause().to_owned())?.0);
         return Ok(super::ssh::run(&installer, &args.ssh, &invite, style));
     }
+    prepare_for_credential()?;
     let (invitation, IssuedInvitation { role, name, expires, is_trusted, .. }) =
         issue(&home, &machine, args, args.ttl)?;
     let invitation = invitation.to_string();

@@ -232,6 +232,7 @@ impl NodeOptions {
         setup.protocols.tag = Some(args.shared.tag.map(|label| label.0).unwrap_or_default());
         setup.protocols.on_event = args.on_event.filter(|command| !command.trim().is_empty());
         setup.protocols.reporting = reporting;
+        setup.protocols.is_insecure = args.insecure == Some(true);
         setup.protocols.slots = SlotConfig { neighbours, ..slots };
         setup.protocols.neighbour_logins = logins;
         setup.check().map_err(|error| OptionError(error.to_string()))?;

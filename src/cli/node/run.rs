@@ -168,7 +168,7 @@ fn open_state(
         match &setup.security.certificates {
             None => {
                 log::warn!(
-                    "tokens and jobs reach {address} unencrypted; `{PROGRAM} admin cert` creates certificates for TLS"
+                    "jobs and files reach {address} unencrypted; `{PROGRAM} admin cert` creates certificates for TLS"
                 )
             }
             Some(certificates) if !certificates.has_authority() => {

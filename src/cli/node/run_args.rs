@@ -62,7 +62,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "HOST[:PORT]", help_heading = "Network")]
     pub(crate) advertise: Option<AdvertiseArg>,
 
-    /// Let an unauthenticated node listen on the network. For trusted networks only
+    /// Let an unauthenticated node listen on the network, and a secured one ask browsers for a token without TLS. For trusted networks only
     #[arg(long, value_name = "BOOL", help_heading = "Network")]
     pub(crate) insecure: Option<bool>,
 

@@ -162,7 +162,7 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "IP", help_heading = "Network")]
     host: Option<BindHost>,
 
-    /// Let an unauthenticated node listen on the network. For trusted networks only
+    /// Let an unauthenticated node listen on the network, and a secured one ask browsers for a token without TLS. For trusted networks only
     #[arg(long, value_name = "BOOL", help_heading = "Network")]
     insecure: Option<bool>,
 

@@ -14,6 +14,16 @@ use super::pretty::pretty;
 use super::table::{Viewport, terminal_size};
 use crate::cli::{exit, stderr};
 
+/// Prepares standard output for a credential. Call it before the credential is created.
+pub(crate) fn prepare_for_credential() -> Result<(), CommandError> {
+    mutirao_os::make_stdout_private().map_err(|error| {
+        CommandError::from(format!(
+            "others can read the file on standard output, and it cannot be made private: {error}"
+        ))
+        .with_hint("no credential was created; redirect to a new file of your own, after `umask 077`")
+    })
+}
+
 /// How results are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OutputStyle {

@@ -12,6 +12,7 @@ use std::time::Duration;
 use std::{io, slice, thread};
 
 use clap::Args;
+use clap::builder::BoolishValueParser;
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded, select};
 use mutirao_auth::Secret;
 use mutirao_builders::setup::listen_as_server;
@@ -115,6 +116,10 @@ pub(crate) struct ProxyArgs {
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     token_file: Option<PathBuf>,
 
+    /// Send the token to --registry, and ask browsers for theirs, even without TLS. For trusted networks only
+    #[arg(long, env = "NODE_INSECURE", help_heading = "Security", value_parser = BoolishValueParser::new())]
+    insecure: bool,
+
     /// Cluster secret: protects the routes under /proxy, signs sticky cookies and gives access to the registry
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     secret_file: Option<PathBuf>,
@@ -157,7 +162,9 @@ pub(crate) fn run(args: &ProxyArgs) -> CliResult {
         }
         let cores = thread::available_parallelism().map_or(1, |cores| cores.get().min(8));
         let metrics = expiry::publish(&args.registry, &credentials, others)?;
-        let admin = Arc::new(AdminRoutes::new(Arc::clone(&shared), secret.clone()).with_metrics(metrics));
+        let admin = Arc::new(
+            AdminRoutes::new(Arc::clone(&shared), secret.clone()).insecure(args.insecure).with_metrics(metrics),
+        );
         let relay =
             ProxyLoops::start(listener, Arc::clone(&shared), admin, tls, args.threads.map_or(cores, usize::from))?;
         log::info!("proxy listening on {address}");
@@ -196,7 +203,7 @@ impl ProxyArgs {
             login = CredentialArgs::login_with(Some(token), None)?;
             certificates = credentials::certificates(None, None, Some(authority), false)?;
         }
-        Ok(Credentials { login, certificates })
+        Ok(Credentials { login, certificates, is_insecure: self.insecure })
     }
 
     /// The CA and client certificate for connections to a registry. `None` means no TLS.

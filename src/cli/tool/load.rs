@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::BoolishValueParser;
 use mutirao_classroom::load;
 use mutirao_classroom::load::{LoadTestPlan, LoadTestReport, LoadTestRequest, TargetUrl};
 use mutirao_cli_support::option_types::{DurationArg, whole_number};
@@ -62,6 +63,9 @@ pub(crate) struct LoadArgs {
     /// File with a token for the target; other servers never get it
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     token_file: Option<PathBuf>,
+    /// Send the token to another machine even without TLS. For trusted networks only
+    #[arg(long, env = "NODE_INSECURE", value_parser = BoolishValueParser::new())]
+    insecure: bool,
     /// Certificate authorities to trust (PEM) [default: those of the system]
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     tls_ca: Option<PathBuf>,
@@ -138,6 +142,7 @@ fn plan(args: &LoadArgs) -> Result<LoadTestPlan, String> {
     }
     Ok(LoadTestPlan {
         request: LoadTestRequest { url, method, headers, body, token },
+        is_insecure: args.insecure,
         rate: args.rate,
         threads: threads.min(connections).into(),
         connections: connections.into(),

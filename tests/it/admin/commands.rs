@@ -28,6 +28,28 @@ fn secrets_and_keys_are_private_and_never_overwritten() {
 }
 
 #[test]
+#[cfg(unix)]
+fn a_file_that_gets_a_credential_is_private() {
+    use std::os::unix::fs::MetadataExt;
+
+    let site = SecuredDir::new();
+    let master = site.node("--secret-file secret");
+    let backup = format!("node admin backup --secret-file secret --to {}", master.address());
+    succeeds(&mut site.shell(&format!(
+        "umask 022; touch old old.tar; chmod 666 old
+        node admin token --secret-file secret --role admin > new
+        node admin token --secret-file secret --role client >> old
+        {backup} old.tar > report
+        {backup} /dev/fd/1 > printed.tar"
+    )));
+    for (name, mode) in [("new", 0o600), ("old", 0o600), ("old.tar", 0o600), ("printed.tar", 0o600), ("report", 0o644)]
+    {
+        let found = site.path(name).metadata().unwrap();
+        assert_eq!((found.mode() & 0o777, found.len() > 0), (mode, true), "{name}");
+    }
+}
+
+#[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn invalid_options_are_refused_without_showing_secrets() {
     let site = SecuredDir::new();

@@ -317,7 +317,7 @@ fn the_certificate_for_the_registry_is_separate_from_that_of_the_site() {
     let public = "--tls-cert public/localhost.pem --tls-key public/localhost.key";
     let files = Certificates::files().identity(site.path("certs/localhost.pem"), site.path("certs/localhost.key"));
     let certificates = Some(files.authority(site.path("certs/ca.pem")).load().unwrap());
-    let credentials = Credentials { login: None, certificates };
+    let credentials = Credentials { certificates, ..Credentials::default() };
     let mut client = Connection::new(registry.address().parse().unwrap(), DEADLINE).with_credentials(credentials);
     wait_for_stderr(&start(public).1, "cannot look up a");
     for options in [own, &format!("{own} {public}"), &own.replace("registry", "tls")] {

@@ -17,6 +17,7 @@ use std::{io, thread};
 
 use crossbeam_channel::{Receiver, bounded, select};
 use generator::LoadGenerator;
+use mutirao_transport::exposure::{ExposedToken, is_this_machine};
 pub use report::LoadTestReport;
 use report::LoadTestStats;
 pub use request::tls_config;
@@ -25,6 +26,8 @@ pub use request::{LoadTestRequest, TargetUrl};
 /// The parameters of a load test: the request, its rate and the concurrency.
 pub struct LoadTestPlan {
     pub request: LoadTestRequest,
+    /// Whether the token may go to another machine without TLS.
+    pub is_insecure: bool,
     /// Requests per second, above 0. `None` for a closed loop.
     pub rate: Option<f64>,
     /// The number of threads, at least 1.
@@ -53,12 +56,15 @@ struct LoadTestShared {
 /// Runs the load test until it completes or `interrupt` fires.
 ///
 /// # Errors
-/// Fails if the target is unreachable at the start, or a thread or event loop cannot be created.
+/// Fails if the target is unreachable at the start, the token would be exposed, or a thread or event loop cannot be created.
 pub fn run(plan: &LoadTestPlan, interrupt: &Receiver<()>) -> io::Result<LoadTestReport> {
     let origin = &plan.request.url.origin;
     let address = origin
         .resolve(plan.timeout.max(Duration::from_secs(5)), true)
         .map_err(|error| io::Error::other(format!("cannot connect to {origin}: {error}")))?;
+    if plan.request.token.is_some() && !origin.tls && !plan.is_insecure && !is_this_machine(address.ip()) {
+        return Err(ExposedToken(origin.address.clone()).into());
+    }
     let shared = &LoadTestShared::default();
     let stats = thread::scope(|scope| {
         let (running, ended) = bounded::<()>(0);

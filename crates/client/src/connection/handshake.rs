@@ -3,16 +3,19 @@
 //! An address proves nothing, because another program may be listening where a master used to be. The token is
 //! therefore sent without verification only to a single address given by the user, and only until that node is known to
 //! be secured. In all other cases, the node must first prove that it knows the secret that signed the token.
+//! Whether it then gets the token itself is up to [`Credentials::presentation`](crate::credentials::Credentials).
 
 use std::io;
 use std::time::Instant;
 
-use mutirao_auth::{Challenge, ProofSide, marked_nonce, unauthorized, unsigned};
+use mutirao_auth::{Challenge, ProofSide, join_addresses, marked_nonce, unauthorized, unsigned};
+use mutirao_transport::blocking::BlockingStream;
 use mutirao_wire as wire;
-use mutirao_wire::{Address, Auth, Body, Capability, ErrorAnswer, Message, Token};
+use mutirao_wire::{Auth, Body, Capability, ErrorAnswer, Message, Token};
 
 use super::{Connection, ConnectionError};
 use crate::ask::{is_denial, refusal};
+use crate::credentials::Presentation;
 
 const OTHER_SECRET: &str = "the token was made with a secret that the node does not have";
 
@@ -29,7 +32,7 @@ impl Connection {
             return Ok(());
         }
         let Err(error) = self.open() else { return Ok(()) };
-        if self.may_fail_over && self.connect_to_next() { Ok(()) } else { Err(error) }
+        if self.may_fail_over { self.open_next().map_err(|refusal| refusal.unwrap_or(error)) } else { Err(error) }
     }
 
     /// Restricts this connection to masters that have the `required` capability, and connects immediately unless that
@@ -50,15 +53,23 @@ impl Connection {
 
     /// Connects to the next reachable master. If there is none, returns false and keeps the current address.
     pub fn connect_to_next(&mut self) -> bool {
+        self.open_next().is_ok()
+    }
+
+    /// Like [`Connection::connect_to_next`]. The error names a master that is up, but may not be sent the token.
+    fn open_next(&mut self) -> Result<(), Option<ConnectionError>> {
         let own = self.address.clone();
+        let mut refusal = None;
         for other in self.masters.others(&own) {
             self.address = other;
-            if self.open().is_ok() {
-                return true;
+            match self.open() {
+                Ok(()) => return Ok(()),
+                Err(error @ ConnectionError::Unencrypted(_)) => refusal = refusal.or(Some(error)),
+                Err(_) => {}
             }
         }
         self.address = own;
-        false
+        Err(refusal)
     }
 
     fn open(&mut self) -> Result<(), ConnectionError> {
@@ -106,21 +117,26 @@ impl Connection {
 
     fn handshake(&mut self, mut token: Option<Token>) -> Result<(), ConnectionError> {
         let are_several = self.masters.has_multiple();
-        if let Some(own) = &token
-            && self.link.as_ref().is_some_and(|link| link.is_stranger)
-            && !self.verify_secret(own)?
-        {
-            return Err(ConnectionError::OtherAccount(self.address.clone()));
-        }
-        if let Some(own) = &token
-            && (are_several || self.masters.is_protected())
-            && !self.verify_secret(own)?
-        {
-            token = None;
+        let mut has_proved = false;
+        if let Some(own) = &token {
+            let needs_proof = self.credentials.presentation(self.stream(), &self.address)? == Presentation::Proof;
+            let is_stranger = self.link.as_ref().is_some_and(|link| link.is_stranger);
+            if needs_proof || is_stranger || are_several || self.masters.is_protected() {
+                match self.verify_secret(own)? {
+                    Some(proof) if needs_proof => {
+                        self.exchange(Body::Auth(Box::new(Auth::Prove { proof })))?;
+                        has_proved = true;
+                        token = None;
+                    }
+                    Some(_) => {}
+                    None if is_stranger => return Err(ConnectionError::OtherAccount(self.address.clone())),
+                    None => token = None,
+                }
+            }
         }
         // Greet the node even without a token if its version must be checked. Also do so if there are several masters,
         // to detect an unresponsive one before a job is sent to it.
-        let must_ask = are_several || self.required.is_some();
+        let must_ask = has_proved || are_several || self.required.is_some();
         let Some(greeting) = token.map(Body::Login).or(must_ask.then_some(Body::Hello)) else { return Ok(()) };
         let is_known = match self.exchange(greeting)? {
             Some(Body::HelloAnswer(hello)) => {
@@ -136,28 +152,29 @@ impl Connection {
         if is_known { Ok(()) } else { Err(self.untrusted_error("the node is not a master of the same cluster")) }
     }
 
-    /// Challenges the node to prove that it knows the secret that signed `token`. Returns false if the node offers no
-    /// proof and the cluster is not known to be secured. Any other missing or wrong proof is an error.
-    fn verify_secret(&mut self, token: &Token) -> Result<bool, ConnectionError> {
-        // The address in the challenge stops an impostor from relaying it to a real master. An address that the user
-        // chose is left out, because it may be a forwarded port, which the master would not recognise as its own.
-        let reached = self.link.as_ref().and_then(|link| link.stream.socket.peer_addr().ok()).map(Address::of);
-        let mut to: Vec<Address> = [self.address.clone()].into_iter().chain(reached).collect();
-        to.retain(|_| self.masters.is_discovered(&self.address));
+    fn stream(&self) -> &BlockingStream {
+        &self.link.as_ref().expect("the handshake has an open connection").stream
+    }
+
+    /// Challenges the node to prove that it knows the secret that signed `token`. Returns the client's own proof, or
+    /// `None` if the node offers no proof and the cluster is not known to be secured. Any other missing or wrong proof
+    /// is an error.
+    fn verify_secret(&mut self, token: &Token) -> Result<Option<String>, ConnectionError> {
+        let to = self.masters.challenge_addresses(&self.address, self.stream());
         let nonce = marked_nonce(token);
-        let challenge = Challenge::new(token, &nonce, &to.iter().map(Address::to_string).collect::<Vec<_>>().join(","));
+        let challenge = Challenge::new(token, &nonce, &join_addresses(&to));
         let claims = Some(unsigned(token).to_owned());
         match self.exchange(Body::Auth(Box::new(Auth::Challenge { nonce, claims, to })))? {
             Some(Body::AuthProof(answer))
                 if challenge.verify_proof(ProofSide::Callee, &answer.nonce, &answer.proof) =>
             {
-                Ok(true)
+                Ok(Some(challenge.proof(ProofSide::Caller, &answer.nonce)))
             }
             Some(Body::AuthProof(_)) => Err(self.untrusted_error(OtherSecret)),
             _ if self.masters.is_protected() => {
                 Err(self.untrusted_error("the node did not prove that it has the cluster's secret"))
             }
-            _ => Ok(false),
+            _ => Ok(None),
         }
     }
 
@@ -196,6 +213,8 @@ mod tests {
     use std::io::{BufRead, Write};
     use std::time::Duration;
 
+    use mutirao_wire::Address;
+
     use super::*;
     use crate::credentials::{Credentials, TokenSource};
     use crate::masters::KnownMasters;
@@ -216,7 +235,8 @@ mod tests {
         });
         let login = Some(TokenSource::Fixed(Token::new("head.claims.signature")));
         let masters = KnownMasters::new(untrusted_peer, [peer(drop)]);
-        let mut connection = masters.connection(Duration::from_secs(20), Credentials { login, certificates: None });
+        let mut connection =
+            masters.connection(Duration::from_secs(20), Credentials { login, ..Credentials::default() });
         assert!(matches!(connection.connect(), Err(ConnectionError::Connect(..))));
         let lines: Vec<String> = lines.try_iter().collect();
         assert!(lines.len() == 1 && !lines[0].contains("signature"), "{lines:?}");

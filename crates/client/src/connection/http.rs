@@ -4,6 +4,7 @@ use std::io::{self, BufReader, ErrorKind};
 use std::time::Instant;
 
 use mutirao_transport::blocking::http::{self, ResponseInfo};
+use mutirao_transport::exposure::ExposedToken;
 use mutirao_wire::{Address, ErrorAnswer, ErrorCode, MAX_HOPS};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -68,19 +69,23 @@ impl Connection {
         let address = self.address.clone();
         let wait = self.socket_timeout();
         let began = Instant::now();
-        let token = self.credentials.login.as_ref().map(|login| login.token());
-        let bearer = token.as_ref().map(|token| format!("Authorization: Bearer {}\r\n", token.expose()));
-        let length = (!body.is_empty()).then(|| format!("Content-Length: {}\r\n", body.len()));
-        let fields: String = bearer.into_iter().chain(length).collect();
-        self.write((http::request(method, target, &address, &fields) + body).as_bytes())?;
-        let stream = &mut self.link.as_mut().expect("the request was written to it").stream;
-        stream.deadline = Some(began + wait);
         let failed = |error: io::Error| match error.kind() {
             ErrorKind::UnexpectedEof => ConnectionError::Closed(address.clone()),
+            _ if error.get_ref().is_some_and(|why| why.is::<ExposedToken>()) => {
+                ConnectionError::Unencrypted(address.clone())
+            }
             ErrorKind::InvalidData => ConnectionError::Tls(address.clone(), error),
             _ if is_timeout(&error) => ConnectionError::NoAnswer(address.clone(), wait),
             _ => ConnectionError::Broken(address.clone(), error),
         };
+        let token = self.credentials.login.as_ref().map(|login| login.token());
+        let stream = &mut self.link.as_mut().expect("the connection is open").stream;
+        stream.deadline = Some(began + wait);
+        let login = self.credentials.authorization(token.as_ref(), stream, (&self.masters, &address), target);
+        let length = (!body.is_empty()).then(|| format!("Content-Length: {}\r\n", body.len()));
+        let fields = login.map_err(failed)? + &length.unwrap_or_default();
+        self.write((http::request(method, target, &address, &fields) + body).as_bytes())?;
+        let stream = &mut self.link.as_mut().expect("the request was written to it").stream;
         let mut from = BufReader::new(&mut *stream);
         let head = ResponseInfo::read(&mut from).map_err(failed)?.map_err(|line| unexpected(&address, &line.0))?;
         let mut body = Vec::new();

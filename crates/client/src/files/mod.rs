@@ -46,11 +46,14 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use mutirao_files::link::TransferLink;
+use mutirao_files::link::{self, TransferLink};
 use mutirao_files::sets::RemoteFolder;
+use mutirao_transport::blocking::BlockingStream;
+use mutirao_wire::Address;
 pub use sinks::replace;
 
 use crate::connection::Connection;
+use crate::credentials::TokenSource;
 
 /// The minimum size in bytes for which a transfer shows its progress.
 const PROGRESS_THRESHOLD: u64 = 8 << 20;
@@ -159,9 +162,15 @@ fn with_progress(remote: &RemoteFolder, name: &str, bytes: u64) -> RemoteFolder 
 }
 
 /// Returns a function that builds the `Authorization` header. It is called for each request, because tokens expire.
-fn authorization(master: &Connection) -> impl Fn() -> String + Send + Sync + use<> {
-    let login = master.credentials.login.clone();
-    move || login.iter().map(|it| format!("Authorization: Bearer {}\r\n", it.token().expose())).collect()
+fn authorization(
+    master: &Connection,
+) -> impl Fn(&mut BlockingStream, &Address, &str) -> io::Result<String> + Send + Sync + use<> {
+    let credentials = master.credentials.clone();
+    let masters = master.masters().clone();
+    move |stream, address, target| {
+        let token = credentials.login.as_ref().map(TokenSource::token);
+        credentials.authorization(token.as_ref(), stream, (&masters, address), target)
+    }
 }
 
 /// A handle for a folder on this master, such as `/files/SET`, whose files are transferred by name instead of by hash.
@@ -179,12 +188,8 @@ fn remote_set(master: &Connection, set: &str) -> RemoteFolder {
 }
 
 pub(crate) fn open_link(master: &Connection) -> io::Result<TransferLink> {
-    TransferLink::open(
-        master.address(),
-        master.credentials.certificates.as_ref(),
-        master.timeout,
-        &authorization(master)(),
-    )
+    let fields = |stream: &mut BlockingStream| authorization(master)(stream, master.address(), link::PATH);
+    TransferLink::open_with(master.address(), master.credentials.certificates.as_ref(), master.timeout, fields)
 }
 
 /// Whether the master is an older release that transfers files only by name, not by content hash. False if it is

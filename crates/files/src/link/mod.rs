@@ -31,6 +31,7 @@ pub use messages::{
     LinkAnswer, LinkRequest, ObjectPart, parts_size,
 };
 use mutirao_transport::Certificates;
+use mutirao_transport::blocking::BlockingStream;
 use mutirao_transport::blocking::http::{self, ResponseInfo};
 use mutirao_wire::Address;
 use mutirao_wire::text::printable;
@@ -163,11 +164,22 @@ impl TransferLink {
     /// before the master has accepted the link. If the master is too old for links, reading the answer fails with
     /// `Unsupported`.
     pub fn open(to: &Address, tls: Option<&Certificates>, timeout: Duration, fields: &str) -> io::Result<TransferLink> {
+        TransferLink::open_with(to, tls, timeout, |_| Ok(fields.to_owned()))
+    }
+
+    /// Like [`TransferLink::open`], with header lines that depend on the connection.
+    pub fn open_with(
+        to: &Address,
+        tls: Option<&Certificates>,
+        timeout: Duration,
+        fields: impl FnOnce(&mut BlockingStream) -> io::Result<String>,
+    ) -> io::Result<TransferLink> {
         // `InvalidData` is a TLS error, which reconnecting would not fix.
         let failed = |error: io::Error| {
             if error.kind() == ErrorKind::InvalidData { io::Error::other(error) } else { disconnect_error(error) }
         };
-        let (stream, host) = sets::connect(to, tls, timeout).map_err(failed)?;
+        let (mut stream, host) = sets::connect(to, tls, timeout).map_err(failed)?;
+        let fields = fields(&mut stream).map_err(failed)?;
         let fields = format!("Connection: Upgrade, close\r\nUpgrade: mutirao-files\r\n{fields}");
         let out = http::request("GET", PATH, host, &fields).into_bytes();
         let is_remote = configure_socket(&SockRef::from(&stream.socket));

@@ -31,6 +31,9 @@ const MAX_JSON_BYTES: u64 = 1 << 20;
 
 type HttpStream = BufReader<BlockingStream>;
 
+/// Builds the header lines of a request, each ending in CR LF, given its new connection, the master and its target.
+type HeadersFn = dyn Fn(&mut BlockingStream, &Address, &str) -> io::Result<String> + Send + Sync;
+
 /// A folder on a master.
 #[derive(Clone)]
 pub struct RemoteFolder {
@@ -41,7 +44,7 @@ pub struct RemoteFolder {
     certificates: Option<Certificates>,
     path: String,
     /// Builds the authentication headers. It is called for each request, because tokens expire.
-    headers: Arc<dyn Fn() -> String + Send + Sync>,
+    headers: Arc<HeadersFn>,
     /// Whether the master is known to exist. If not, its address is probably wrong, and requests are not retried.
     pub is_known: Cell<bool>,
     /// The connect timeout.
@@ -74,12 +77,13 @@ impl From<io::Error> for RemoteFailure {
 }
 
 impl RemoteFolder {
-    /// `path` is `/files/SET` or `/results/JOB`. `headers` returns HTTP header lines, each ending in CR LF.
+    /// `path` is `/files/SET` or `/results/JOB`. `headers` gets each new connection, its master and the request's target,
+    /// and returns HTTP header lines, each ending in CR LF.
     pub fn new(
         address: Address,
         certificates: Option<Certificates>,
         path: String,
-        headers: impl Fn() -> String + Send + Sync + 'static,
+        headers: impl Fn(&mut BlockingStream, &Address, &str) -> io::Result<String> + Send + Sync + 'static,
     ) -> RemoteFolder {
         let (is_known, max_offset) = Default::default();
         RemoteFolder {
@@ -99,14 +103,17 @@ impl RemoteFolder {
     /// The input folder of a set, accessed with a node's ticket.
     pub fn for_node(address: Address, tls: Option<Certificates>, set: &str, ticket: Option<String>) -> RemoteFolder {
         let field = ticket.map(|ticket| format!("File-Ticket: {ticket}\r\n")).unwrap_or_default();
-        RemoteFolder::new(address, tls, format!("/files/{set}"), move || field.clone())
+        RemoteFolder::new(address, tls, format!("/files/{set}"), move |_, _, _| Ok(field.clone()))
     }
 
     /// Returns a handle to another folder of the same set.
     pub fn in_folder(&self, folder: &str) -> RemoteFolder {
         let others = Arc::clone(&self.headers);
         let field = format!("File-Folder: {folder}\r\n");
-        RemoteFolder { headers: Arc::new(move || others() + &field), ..self.clone() }
+        RemoteFolder {
+            headers: Arc::new(move |stream, to, target| Ok(others(stream, to, target)? + &field)),
+            ..self.clone()
+        }
     }
 
     /// Lists the folder. All returned names are safe to use as file names.
@@ -301,7 +308,8 @@ impl RemoteFolder {
         let (mut stream, host) = super::connect(&address, self.certificates.as_ref(), self.timeout)?;
         let target = format!("{}/{}", self.path, utf8_percent_encode(name, NON_ALPHANUMERIC));
         let target = target.trim_end_matches('/');
-        stream.write_all(http::request(method, target, host, &((self.headers)() + headers)).as_bytes())?;
+        let fields = (self.headers)(&mut stream, &address, target)? + headers;
+        stream.write_all(http::request(method, target, host, &fields).as_bytes())?;
         stream.flush()?;
         Ok(BufReader::new(stream))
     }

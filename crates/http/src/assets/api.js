@@ -1,6 +1,7 @@
 // Sends messages of the line protocol over HTTP.
 
 import { $ } from './dom.js';
+import { NOT_SENT, maySendToken } from './exposure.js';
 import { cluster } from './model.js';
 
 const PATIENCE_MS = 25000;
@@ -49,6 +50,7 @@ const typedToken = () => ($('token').validity.valid ? $('token').value.trim() : 
 
 /** Posts JSON to the server of this page, with the token of the dialog if there is one. Throws like `ask`. */
 export async function post(target, message, token = typedToken()) {
+  if (token && !maySendToken()) throw Object.assign(new Error(NOT_SENT), { code: 'UNAUTHORIZED' });
   let response, answer;
   try {
     response = await fetch(`${location.origin}${target}`, {

@@ -1,5 +1,7 @@
 // Displays /openapi.json and sends requests to the node that serves it. No text is ever parsed as HTML.
 
+import { NOT_SENT, maySendToken } from "./exposure.js";
+
 // Characters of a response that stay on the page. A stream has no end.
 const KEPT = 200_000;
 const $ = (selector) => document.querySelector(selector);
@@ -131,6 +133,7 @@ async function send({ method, url, body, raw }, signal, status, view) {
   if (token) headers.Authorization = `Bearer ${token}`;
   view.textContent = "";
   if (/[^!-~]/.test(token)) return say("The token contains invalid characters.", "bad");
+  if (token && !maySendToken()) return say(NOT_SENT, "bad");
   say("Waiting…", "muted");
   const start = performance.now();
   try {

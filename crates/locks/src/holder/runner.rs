@@ -390,6 +390,9 @@ fn send_request(
         Err(ConnectionError::Login(node, error)) => {
             (CandidateAnswer::Refused(error.code.clone(), refusal(&node, &error)), None)
         }
+        Err(error @ ConnectionError::Unencrypted(_)) => {
+            (CandidateAnswer::Refused(wire::ErrorCode::Unauthorized, error.to_string()), None)
+        }
         Err(error) => (CandidateAnswer::Failed(error.to_string()), None),
     }
 }

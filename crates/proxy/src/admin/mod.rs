@@ -13,6 +13,7 @@ use mutirao_http::{JSON, Response, asset, proxy_page};
 use mutirao_http_framing::Head;
 use mutirao_os::wall_clock;
 use mutirao_runtime::metrics::Metrics;
+use mutirao_transport::exposure::is_this_machine;
 use mutirao_wire::{ErrorCode, Permission};
 use serde::Deserialize;
 use serde_json::json;
@@ -22,6 +23,7 @@ use super::{ChangeError, LocalRoutes, ProxyState};
 pub struct AdminRoutes {
     shared: Arc<ProxyState>,
     gate: ProxyGate,
+    is_insecure: bool,
     more_metrics: Box<dyn Fn() -> String + Send + Sync>,
 }
 
@@ -57,7 +59,12 @@ struct BackendChange {
 impl AdminRoutes {
     /// Creates the routes. Without a secret, they serve only callers on this machine.
     pub fn new(shared: Arc<ProxyState>, secret: Option<Secret>) -> AdminRoutes {
-        AdminRoutes { shared, gate: ProxyGate::new(secret), more_metrics: Box::new(String::new) }
+        AdminRoutes { shared, gate: ProxyGate::new(secret), is_insecure: false, more_metrics: Box::new(String::new) }
+    }
+
+    /// Sets whether browsers on other machines are asked for a token even without TLS.
+    pub fn insecure(self, is_insecure: bool) -> AdminRoutes {
+        AdminRoutes { is_insecure, ..self }
     }
 
     /// Appends the output of `more_metrics` to each scrape. The function must not block.
@@ -65,14 +72,15 @@ impl AdminRoutes {
         AdminRoutes { more_metrics, ..self }
     }
 
-    fn handle(&self, head: &Head<'_>, body: &[u8], peer: IpAddr) -> Result<Response, Response> {
+    fn handle(&self, head: &Head<'_>, body: &[u8], peer: IpAddr, encrypted: bool) -> Result<Response, Response> {
         let resource =
             Resource::from_path(head.path).ok_or_else(|| Response::refusal(404, "the proxy has no such page"))?;
         let (permission, methods) = match resource {
             Resource::Backends => (Permission::Admin, "POST"),
             _ => (Permission::Read, "GET, HEAD"),
         };
-        self.gate.admit(head, peer, permission, wall_clock())?;
+        let may_prompt = encrypted || self.is_insecure || is_this_machine(peer);
+        self.gate.admit(head, peer, may_prompt, permission, wall_clock())?;
         if methods.split(", ").all(|method| method != head.method) {
             return Err(
                 Response::refusal(405, format!("`{}` allows only {methods}", head.path)).with_header("Allow", methods)
@@ -122,8 +130,8 @@ impl LocalRoutes for AdminRoutes {
         Resource::from_path(path).is_some()
     }
 
-    fn respond(&self, head: &Head<'_>, body: &[u8], peer: IpAddr, _encrypted: bool, out: &mut Vec<u8>) {
-        let (Ok(response) | Err(response)) = self.handle(head, body, peer);
+    fn respond(&self, head: &Head<'_>, body: &[u8], peer: IpAddr, encrypted: bool, out: &mut Vec<u8>) {
+        let (Ok(response) | Err(response)) = self.handle(head, body, peer, encrypted);
         write_last(response, head, wall_clock(), out);
     }
 }

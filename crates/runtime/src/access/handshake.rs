@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use mio::net::TcpStream;
 use mutirao_auth as auth;
-use mutirao_auth::{Challenge, ProofSide, Rights, SecretKey, unauthorized};
+use mutirao_auth::{Challenge, ProofSide, Rights, SecretKey, join_addresses, unauthorized};
 use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
 use mutirao_transport::stream::TransportStream;
@@ -272,11 +272,7 @@ impl AccessGate<'_> {
         let local =
             self.sockets.connections.get(slot).and_then(|connection| connection.stream.socket().local_addr().ok());
         let own = [local.map(canonical).map(Address::of), self.core.view().config().advertise.clone()];
-        if let Some(to) = to.first().filter(|_| !own.iter().flatten().any(|own| to.contains(own))) {
-            return Err(unauthorized(format!(
-                "{to} is not this node's address; if that port is forwarded, start the node with --advertise"
-            )));
-        }
+        auth::check_called(to, &own)?;
         let authority = &self.access.authority;
         let accepted = authority.secret()?.accepted();
         let key_of =
@@ -313,8 +309,4 @@ impl AccessGate<'_> {
             _ => Err(unauthorized("authentication failed: the proof does not match this connection's last CHALLENGE")),
         }
     }
-}
-
-fn join_addresses(addresses: &[Address]) -> String {
-    addresses.iter().map(Address::to_string).collect::<Vec<_>>().join(",")
 }

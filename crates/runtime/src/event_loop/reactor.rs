@@ -114,7 +114,7 @@ impl Reactor {
             sockets,
             datagrams,
             access,
-            web: Web::new(&security, &settings.config),
+            web: Web::new(&security, &settings.config, protocols.is_insecure),
             queries: MasterQueries::default(),
             dashboard: None,
             files,

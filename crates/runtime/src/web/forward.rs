@@ -2,7 +2,7 @@
 //!
 //! The master sees the worker's address, and perhaps its certificate. Neither may give the caller extra rights, and the
 //! caller's token must not reach an unauthenticated node. If the worker cannot guarantee this, it redirects the caller
-//! to the master instead.
+//! to the master instead. A master on another machine without TLS gets only a proof of the token.
 
 use std::io::{self, BufReader, Write};
 use std::net::SocketAddr;
@@ -13,6 +13,7 @@ use mutirao_http::{ForwardedRequest, JSON, Response};
 use mutirao_state_machine::LinkId;
 use mutirao_transport::Certificates;
 use mutirao_transport::blocking::{BlockingStream, http, is_timeout};
+use mutirao_transport::exposure::{bearer_field, proof_field};
 use mutirao_wire::ErrorCode;
 
 use crate::event_loop::subjects::HttpServer;
@@ -97,7 +98,7 @@ impl HttpServer<'_> {
             trusts_master,
             loses_encryption: request.is_encrypted && tls.is_none() && !socket.ip().to_canonical().is_loopback(),
             is_protected: self.access.authority.is_protected(),
-            has_token: request.has_token,
+            has_token: request.token.is_some(),
             has_client_cert: request.is_encrypted && own.is_some_and(Certificates::authenticates_clients),
             is_local: request.caller.to_canonical().is_loopback() && !request.is_other_account,
             master_serves_anybody: self.core.view().master_is_unauthenticated(),
@@ -112,7 +113,12 @@ fn exchange(request: &ForwardedRequest, socket: SocketAddr, tls: Option<Certific
     stream.introduce()?;
     let mut stream = stream.secure(tls.as_ref(), &request.master.host, TIMEOUT)?;
     stream.deadline = Some(Instant::now() + request.timeout + TIMEOUT);
-    let fields = format!("{}Content-Length: {}\r\nConnection: close\r\n", request.fields, request.body.len());
+    let login = match &request.token {
+        Some(token) if stream.is_exposed() => proof_field(&mut stream, &request.target, token, &[])?,
+        Some(token) => bearer_field(token),
+        None => String::new(),
+    };
+    let fields = format!("{login}{}Content-Length: {}\r\nConnection: close\r\n", request.fields, request.body.len());
     let head = http::request(request.method, &request.target, socket, &fields);
     stream.write_all(&[head.as_bytes(), &request.body].concat())?;
     stream.flush()?;

@@ -60,17 +60,18 @@ pub(crate) struct Web {
     /// reloads them.
     pub(crate) presence: mutirao_dashboard::LabPresence,
     pub(crate) presence_requests: Option<crossbeam_channel::Sender<LinkId>>,
+    is_insecure: bool,
 }
 
 impl Web {
-    pub(crate) fn new(security: &Security, config: &Config) -> Web {
+    pub(crate) fn new(security: &Security, config: &Config, is_insecure: bool) -> Web {
         let advertised = config.advertise.as_ref().map(|address| address.host.to_string());
         let sites = AllowedSites {
             hosts: security.hosts.iter().cloned().chain(advertised).chain(sysinfo::System::host_name()).collect(),
             origins: security.origins.clone(),
             local_names: !config.bind.ip().to_canonical().is_loopback(),
         };
-        Web { api: Api::new(sites), ..Web::default() }
+        Web { api: Api::new(sites), is_insecure, ..Web::default() }
     }
 
     pub(crate) fn has_queued(&self) -> bool {
@@ -92,6 +93,7 @@ impl HttpServer<'_> {
         let encrypted = connection.stream.is_encrypted();
         let mut caller = HttpCaller::new(remote.ip(), local, encrypted, self.access.connection_rights(connection));
         caller.has_certificate = AccessControl::has_certificate(connection);
+        caller.may_prompt |= self.web.is_insecure;
         connection.http = Some(Box::new(HttpSession::new(caller, self.scheduler.now)));
         self.web.connections += 1;
         // A quarter of the connections is reserved for workers and peers.

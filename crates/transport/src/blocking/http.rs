@@ -112,6 +112,8 @@ pub struct ResponseInfo {
     pub location: Option<String>,
     /// The value of `Link`.
     pub link: Option<String>,
+    /// The first value of `WWW-Authenticate`.
+    pub challenge: Option<String>,
 }
 
 impl ResponseInfo {
@@ -140,6 +142,7 @@ impl ResponseInfo {
             };
             head.location = value("location");
             head.link = value("link");
+            head.challenge = value("www-authenticate");
             head.length = if matches!(head.status, ..200 | 204 | 304) { Some(Length::Fixed(0)) } else { parsed.length };
             head.keep_alive = parsed.keep_alive;
         }

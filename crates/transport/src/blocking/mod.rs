@@ -58,6 +58,11 @@ impl BlockingStream {
         Ok(BlockingStream { tls, ..self })
     }
 
+    /// Whether the connection uses TLS.
+    pub fn is_encrypted(&self) -> bool {
+        self.tls.is_some()
+    }
+
     /// Whether the operating system already knows that the peer has closed the connection.
     pub fn is_closed(&mut self) -> bool {
         let peeked = self
