@@ -142,6 +142,12 @@ pub(super) fn exchange(context: &mut RequestContext<'_>) -> HandlerResult {
     request.subject = node_id.or_else(|| held.subject.clone());
     request.ttl = ttl.map_or(request.ttl, Duration::from_secs);
     request.methods = methods.unwrap_or_else(|| held.methods.clone());
+    // The subject owns commands, and may read their variables.
+    let runs_commands = request.methods.iter().any(|pattern| pattern.starts_with("shell."));
+    if runs_commands && request.subject != held.subject && held.role != TokenRole::Admin {
+        let detail = "only an admin can give another subject to a token that allows commands; leave out `node_id`";
+        return Err(forbidden(detail).into());
+    }
     let now = context.view.wall.as_secs();
     let claims = held.narrow(request.claims(now).map_err(bad_field)?).map_err(|error| forbidden(error.to_string()))?;
     respond(Response::json(&json!({

@@ -104,6 +104,21 @@ fn the_documented_proof_works_once_and_cannot_be_reflected_or_relayed() {
 }
 
 #[test]
+fn a_client_cannot_take_the_name_of_another_to_read_their_commands() {
+    let keys = TestSecret::new();
+    let node = keys.master(&[]);
+    let parent = keys.token(Client, &["*", "shell.*"]);
+    for (body, status) in [
+        (r#"{"node_id":"ana"}"#, 403),
+        (r#"{"node_id":"ana","methods":["shell.run"]}"#, 403),
+        (r#"{"node_id":"ana","methods":["*"]}"#, 200),
+        ("{}", 200),
+    ] {
+        assert_eq!(request(node.port, "POST /auth/token", &[&bearer(&parent)], body).status, status, "{body}");
+    }
+}
+
+#[test]
 fn a_revocation_ends_derived_tokens_survives_a_crash_and_reaches_late_nodes() {
     let keys = TestSecret::new();
     let port = free_port();
