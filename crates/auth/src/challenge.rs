@@ -144,7 +144,12 @@ mod tests {
         let field = http_proof(&token, "1", &["a:1".parse().unwrap()]);
         assert!(!field.contains(token.expose()));
         let fits = |byte, nonce: Option<&str>, own: &str, text: &str| {
-            let node = TokenAuthority { secret: Some(secret(byte)), has_token: false, revoked: Revocations::default() };
+            let node = TokenAuthority {
+                secret: Some(secret(byte)),
+                has_token: false,
+                checks_accounts: false,
+                revoked: Revocations::default(),
+            };
             node.check_http_proof(text, nonce.map(str::to_owned), &[own.parse().ok()], 0).is_ok()
         };
         let text = field.strip_prefix(PROOF_SCHEME).unwrap();
