@@ -31,7 +31,7 @@ fn a_revoked_worker_stops_its_jobs_and_discards_its_results() {
     harness.close(link);
     assert_eq!(harness.worker.held_attempts().len(), 1, "an outage stops nothing");
     harness.worker.on_revoked(harness.now);
-    harness.advance(Duration::ZERO);
+    harness.collect();
     assert!(harness.take().contains(&WorkerEffect::Output(Output::StopRun { run })));
 
     let mut harness = disconnected_with_a_result(&[1]);
