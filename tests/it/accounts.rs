@@ -80,7 +80,7 @@ fn only_the_owner_sends_and_reads_commands(ana: Person, rui: Person) {
     let _worker = ana.worker(port, "own", &format!("--port {worker_port}"));
     assert_eq!(ana.ok(&format!("node submit --to {port} --key k --wait -- echo s3cret")), "s3cret");
     ana.ok(&format!(
-        "echo s3cret > in; node each --to {port} --batch s3cret --input in --output out 'cp in out' ::: 1"
+        "echo s3cret > in; node each --to {port} --batch s3cret --input in --output out 'cp {{}} out' ::: in"
     ));
     assert_eq!(ana.ok("cat out"), "s3cret");
     let ids = ana.ok(&format!("node job ls --to {port} --json | grep -o '\"JOB_ID\": *\"[^\"]*' | cut -d '\"' -f 4"));
@@ -125,7 +125,8 @@ fn only_the_owner_sends_and_reads_commands(ana: Person, rui: Person) {
     }
     assert_eq!(ask(worker_port, command("CALL"))["ERROR"], "FORBIDDEN");
     for port in [port, worker_port] {
-        assert_eq!(web::post(port, "/rpc/shell/run", &json!({"line": "touch ran"})).json()["error"], "FORBIDDEN");
+        let call = json!({"params": {"line": "touch ran"}});
+        assert_eq!(web::post(port, "/rpc/shell/run", &call).json()["error"], "FORBIDDEN");
     }
     for task in ["HEARTBEAT", "LOAD", "REDIRECT", "ELECT", "NODES"] {
         assert_eq!(ask(port, json!({"TASK": task}))["ERROR"], Value::Null, "{task}");
@@ -189,8 +190,8 @@ fn a_group_with_apps_admits_no_master_of_another_account() {
     let _worker = ana.worker(port, "own", "");
     ana.until(&format!("node app run --to {port} web -- sh -c 'touch ran; sleep 60'"));
     ana.until("test -e ran || find . -name ran | grep .");
-    let (_peer, peer) = rui.master("");
-    rui.fails(&format!("node member join --to {peer} {port}"), "this group has apps");
+    let (_peer, peer) = rui.master(&format!("--peer {port}"));
+    wait_until("a refusal", || ask(peer, json!({"TASK": "ELECT"})).to_string().contains("this group has apps"));
     rui.fails(&format!("node app ls --to {port}"), REFUSAL);
 }
 
