@@ -99,7 +99,8 @@ def masters(program):
         # Without a secret, a master gives commands only to workers of its own account.
         secret = nodes.directory / "secret"
         subprocess.run([program, "admin", "secret", secret], check=True)
-        token = subprocess.check_output([program, "admin", "token", f"--secret-file={secret}", "--role=worker"], text=True)
+        words = ["admin", "token", f"--secret-file={secret}", "--role=worker"]
+        token = subprocess.check_output([program, *words], text=True)
         for has_own_path in (True, False):
             found[has_own_path] = master = nodes.master(f"master-{has_own_path}", f"--secret-file={secret}")
             (home := nodes.directory / f"worker-{has_own_path}").mkdir()
