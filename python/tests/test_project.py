@@ -106,9 +106,9 @@ def masters(program):
             (home := nodes.directory / f"worker-{has_own_path}").mkdir()
             os.chown(home, 65534, 65534)
             env = {"PATH": "/usr/bin:/bin", "HOME": home, "MUTIRAO_NO_OWN_PATH": int(not has_own_path)}
-            env["NODE_TOKEN"] = token.strip()
+            (home / "token").write_text(token)
             other = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
-            nodes.worker(master, home.name, "--slots=2", env=env, through=other)
+            nodes.worker(master, home.name, "--slots=2", f"--token-file={home}/token", env=env, through=other)
         yield found
 
 

@@ -56,7 +56,8 @@ impl Reactor {
 
     fn on_connected(&mut self, link: LinkId, address: Address, mut stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
-        let (local, remote) = (stream.local_addr()?, stream.peer_addr()?);
+        let local = stream.local_addr()?;
+        let remote = stream.peer_addr()?;
         let is_own = account::introduce(&mut stream, local, remote)? == ListenerAccount::Own
             || accounts::serves_anybody(link, self.core.view());
         let (stream, is_native) = self.access.secure(stream, link, &address)?;

@@ -36,7 +36,8 @@ pub enum ListenerAccount {
 /// Identifies the listener of a new connection from `local` to `remote`. If that is a node of this account which has a
 /// key, the key is written to `socket`. Nobody else is sent anything. Fails if the key cannot be written.
 pub fn introduce(socket: &mut impl Write, local: SocketAddr, remote: SocketAddr) -> io::Result<ListenerAccount> {
-    let (local, remote) = (canonical(local), canonical(remote));
+    let local = canonical(local);
+    let remote = canonical(remote);
     if !is_on_this_machine(local, remote) {
         return Ok(ListenerAccount::Remote);
     }
@@ -71,7 +72,8 @@ pub fn is_own_listener(address: SocketAddr) -> bool {
 
 /// Whether the system says that this account has opened the connection that was accepted at `local` from `remote`.
 pub fn is_own_caller(local: SocketAddr, remote: SocketAddr) -> bool {
-    let (local, remote) = (canonical(local), canonical(remote));
+    let local = canonical(local);
+    let remote = canonical(remote);
     is_on_this_machine(local, remote) && owners::of_caller(local, remote) == Some(user_id())
 }
 

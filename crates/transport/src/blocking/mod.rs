@@ -43,7 +43,8 @@ impl BlockingStream {
 
     /// Identifies the listener of a new connection, as [`account::introduce`] does. Call it before anything else.
     pub fn introduce(&mut self) -> io::Result<ListenerAccount> {
-        let (local, remote) = (self.socket.local_addr()?, self.socket.peer_addr()?);
+        let local = self.socket.local_addr()?;
+        let remote = self.socket.peer_addr()?;
         account::introduce(&mut self.socket, local, remote)
     }
 
