@@ -129,8 +129,14 @@ def run_entrances_while_only_the_neighbour_is_idle(owner):
     until("the lab is busy", lambda: any(job["STATUS"] == "RUNNING" for job in owner.jobs()))
     expected = len(owner.jobs()) + len(ENTRANCES)
     runs = {line: owner.start(line, "project") for line in ENTRANCES}
+
+    def all_are_waiting():
+        for line, run in runs.items():
+            assert run.poll() is None, f"{line}: {run.stdout.read().decode()}"
+        return len(owner.jobs()) >= expected
+
     try:
-        until("every entrance has a job", lambda: len(owner.jobs()) >= expected)
+        until("every entrance has a job", all_are_waiting)
         # This job is behind all others, so they have had their chance at the neighbour.
         (owner.home / "public.txt").write_text("MEANT-for-the-neighbour")
         owner.run("mutirao each --neighbours --input public.txt 'cat {}' ::: public.txt")

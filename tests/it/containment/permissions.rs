@@ -36,14 +36,14 @@ fn lab_with_umask(umask: &str) -> Account {
 fn assert_like_terminal(ana: &Account, umask: &str, entrance: impl Fn(&str, &str) -> String) {
     for (line, input, output) in CASES {
         let after = |command: &str| ana.ok(&format!("cd $(mktemp -dp .); {FILES}; umask {umask}; {command}; {LIST}"));
-        let job = format!("{} sh -c '{line}' ::: '' > /dev/null", entrance(input, output));
+        let job = format!("{} '{line}; : {{}}' ::: 1 > /dev/null", entrance(input, output));
         assert_eq!(after(&job), after(&format!("sh -c '{line}'")), "umask {umask}; {job}");
     }
 }
 
 #[test]
 fn named_outputs_have_the_permissions_of_a_terminal() {
-    let named = |input: &str, output: &str| format!("node each --input {input} --output {output} --");
+    let named = |input: &str, output: &str| format!("node each --input {input} --output {output}");
     assert_like_terminal(&lab_with_umask("077"), "022", named);
 }
 
@@ -52,8 +52,8 @@ fn named_outputs_have_the_permissions_of_a_terminal() {
 fn merged_and_shared_directories_have_the_permissions_of_a_terminal() {
     for (workers, users) in [("077", "002"), ("000", "027")] {
         let ana = lab_with_umask(workers);
-        assert_like_terminal(&ana, users, |_, _| "node each --project --".to_owned());
-        assert_like_terminal(&ana, users, |_, _| "node each --".to_owned());
+        assert_like_terminal(&ana, users, |_, _| "node each --project".to_owned());
+        assert_like_terminal(&ana, users, |_, _| "node each".to_owned());
     }
 }
 
