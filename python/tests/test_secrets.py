@@ -34,7 +34,7 @@ import mutirao, os
 PASSWORD = "PLANTED-global"
 def read(name):
     return open(name).read() + PASSWORD + os.environ["API_KEY"]
-with mutirao.Executor(project=True, env={"API_KEY": "PLANTED-python"}) as pool:
+with mutirao.Executor(input=["."], env={"API_KEY": "PLANTED-python"}) as pool:
     print(pool.submit(read, ".env").result())
 """,
     "plain.py": "import mutirao\nprint(mutirao.Executor().submit(str, 'PLANTED-argument').result())\n",
@@ -125,7 +125,7 @@ def plant_secrets(owner):
 
 
 def run_entrances_while_only_the_neighbour_is_idle(owner):
-    blocker = owner.run("mutirao submit -- sleep 600").split()[0]
+    blocker = owner.run("mutirao submit -- sleep 600 2> /dev/null").split()[0]
     until("the lab is busy", lambda: any(job["STATUS"] == "RUNNING" for job in owner.jobs()))
     expected = len(owner.jobs()) + len(ENTRANCES)
     runs = {line: owner.start(line, "project") for line in ENTRANCES}
@@ -175,7 +175,7 @@ def test_nobody_else_gets_a_secret(accounts, nodes):
     standalone = nodes.master("standalone")
     nodes.worker(standalone, "worker", "--has=owners")
     to = f"--to {standalone.address}"
-    job = owner.run(f"mutirao submit {to} --env API_KEY -- printenv API_KEY").split()[0]
+    job = owner.run(f"mutirao submit {to} --env API_KEY -- printenv API_KEY 2> /dev/null").split()[0]
     assert "PLANTED" in owner.run(f"mutirao job show {to} --wait {job}")
 
     jobs = [job["JOB_ID"] for job in owner.jobs()]
