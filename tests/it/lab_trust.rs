@@ -23,8 +23,11 @@ fn a_plain_machine_needs_no_sandbox_on_its_own_worker_and_gets_no_other_without_
     let alpha = Account::new();
     alpha.ok(&format!("MUTIRAO_LANDLOCK_ABI=0 node up {LOCAL} --name alpha --has home"));
     let private = alpha.ok("node submit -- echo private | cut -d ' ' -f 1");
-    // The machine takes the name under which the master's account submits jobs.
+    // The machine asks for the name under which the master's account submits jobs.
     let pc = without_sandbox(&alpha, "--name owner --has pc");
+    // A neighbour is of no use to jobs that stay in the lab.
+    let _rui = invited(&alpha, "--neighbour rui", LOCAL);
+    alpha.until("node member ls | grep 'neighbour.*ALIVE'");
     let _other = without_sandbox(&alpha, "--name other --has other");
 
     let homes = pc.ok("node each 'echo $HOME/ # {}' ::: 1..20 | sort -u");
@@ -38,7 +41,7 @@ fn a_plain_machine_needs_no_sandbox_on_its_own_worker_and_gets_no_other_without_
     assert!(pc.ok("node member ls").contains("alpha-worker"));
     alpha.ok("node submit --wait --needs pc -- true");
 
-    assert!(pc.ok(&alpha.invite("--trust")).contains("as the worker owner."));
+    assert!(pc.ok(&alpha.invite("--trust")).contains("as the worker owner-2."));
     assert_eq!(pc.ok(&is_sandboxed_at("home")), "0");
     pc.ok(&format!("node job show {private}; node submit --wait --needs pc -- true"));
 
@@ -47,7 +50,7 @@ fn a_plain_machine_needs_no_sandbox_on_its_own_worker_and_gets_no_other_without_
     pc.fails(&format!("node job show {private}"), "there is no job");
     assert_eq!(pc.ok(&is_sandboxed_at("pc")), "0");
     let job = pc.ok("node submit --delay 1h -- true | cut -d ' ' -f 1");
-    assert!(alpha.ok("node admin revoke owner; node job ls --status cancelled").contains(&job));
+    assert!(alpha.ok("node admin revoke owner-2; node job ls --status cancelled").contains(&job));
 }
 
 #[test]

@@ -30,9 +30,9 @@ impl<'a> CoreView<'a> {
         let unable =
             node.scheduler.matcher(&node.queue, &node.farm).only_without_sandbox(user, submit, &options.needs)?;
         let has_sandbox = |offer: &ServiceOffer| offer.name == *service && offer.has(method);
-        let may_borrow = !options.local
-            && (node.registry.masters().iter().any(|master| master.presence.services.iter().any(has_sandbox))
-                || node.slots.as_deref().is_some_and(|slots| slots.has_neighbouring_lender()));
+        let is_in_lab = node.registry.masters().iter().any(|master| master.presence.services.iter().any(has_sandbox));
+        let has_neighbour = node.slots.as_deref().is_some_and(|slots| slots.has_neighbouring_lender());
+        let may_borrow = !options.local && (is_in_lab || has_neighbour && !options.lab_only);
         let may_reconnect = node.own.now < node.own.started + RECONNECT_TIME
             && !node.farm.workers().any(|worker| worker.belongs_to(user));
         let may_allocate = node.waits().announcements().next().is_some();
