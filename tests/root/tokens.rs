@@ -36,7 +36,7 @@ impl TwoMachines {
         let (server, laptop) = two_machines();
         let site = SecuredDir::new();
         let nodes = [format!("master --host 0.0.0.0 {options}"), format!("worker --master {PORT} --allow-exec")]
-            .map(|line| server.within(|| site.spawn(&format!("{line} --secret-file secret --ephemeral"))));
+            .map(|line| server.within(|| site.spawn(&format!("{line} --secret-file secret"))));
         let sent = Arc::default();
         let to = server.within(|| {
             wait_until("the master listens", || TcpStream::connect(server.address()).is_ok());
@@ -172,6 +172,25 @@ fn a_client_with_the_secret_works_without_tls_and_sends_nothing_that_can_be_used
         let output = lab.run(lab.command(line).env("NODE_SECRET_FILE", "other"));
         assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains("secret"), "{output:?}");
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_master_that_the_client_learns_of_gets_a_proof_but_no_token_and_is_not_waited_for() {
+    let lab = TwoMachines::start("");
+    lab.site.token("token", "--role admin");
+    lab.laptop.within(|| {
+        let peer = lab.server.address();
+        let _own = lab.site.spawn(&format!("master --host 0.0.0.0 --secret-file secret --ephemeral --peer {peer}"));
+        let job = lab.site.ok(&format!("submit --to {peer} --secret-file secret --input token -- cp token copy"));
+        let job = job.split_whitespace().next().unwrap();
+        let show = format!("job show {job} --wait --output copy");
+        let is_saved = || lab.site.command(&format!("{show} --secret-file secret")).output().unwrap().status.success();
+        wait_until("the output comes from the other master", is_saved);
+        for line in [show.clone(), format!("job show {job}"), format!("job cancel {job}")] {
+            lab.site.fails(&format!("{line} --token-file token"), 1, "the token was not sent");
+        }
+    });
 }
 
 #[test]

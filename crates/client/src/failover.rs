@@ -39,6 +39,8 @@ pub enum JobLocation {
     Found(Box<JobView>),
     /// No reachable master has the job, but this unavailable one may.
     Unavailable(Address),
+    /// Only masters that may not be sent the token, such as this one, can have the job.
+    Exposed(Address),
     /// No master has the job.
     Nowhere,
 }
@@ -106,8 +108,11 @@ impl Connection {
             }
         }
         let Some((is_replica, address, view)) = found.into_iter().min_by_key(|(is_replica, ..)| *is_replica) else {
-            let holder = self.masters().possible_holders(job, &not_found_at).into_iter().next();
-            return holder.map_or(JobLocation::Nowhere, JobLocation::Unavailable);
+            let holders = self.masters().possible_holders(job, &not_found_at);
+            if let Some(master) = self.masters().first_if_all_exposed(&holders) {
+                return JobLocation::Exposed(master);
+            }
+            return holders.into_iter().next().map_or(JobLocation::Nowhere, JobLocation::Unavailable);
         };
         self.switch_to(&address);
         self.is_at_replica = is_replica;
@@ -228,9 +233,15 @@ pub fn ask_about(connection: &mut dyn RequestChannel, job: &JobRef, body: &Body)
             sleep(RETRY_DELAY);
             continue;
         }
-        if let (AskError::Refused(_, answer), JobLocation::Unavailable(master)) = (&mut error, search) {
-            answer.detail += &format!("; {master} may have it, but does not answer");
-            answer.retry = true;
+        match (&mut error, search) {
+            (AskError::Refused(_, answer), JobLocation::Unavailable(master)) => {
+                answer.detail += &format!("; {master} may have it, but does not answer");
+                answer.retry = true;
+            }
+            (AskError::Refused(_, answer), JobLocation::Exposed(master)) => {
+                answer.detail += &format!("; another master may have it, but {}", ConnectionError::Unencrypted(master));
+            }
+            _ => {}
         }
         return Err(error);
     }
@@ -244,7 +255,9 @@ pub fn switch_to_key_holder(connection: &mut Connection, key: &str) -> Option<Ad
     if !has_choice || connection.connect().is_err() {
         return None;
     }
-    if let JobLocation::Unavailable(master) = connection.find_job(&JobRef::Key(key.to_owned())) {
+    if let JobLocation::Unavailable(master) | JobLocation::Exposed(master) =
+        connection.find_job(&JobRef::Key(key.to_owned()))
+    {
         Some(master)
     } else {
         None
@@ -304,7 +317,7 @@ impl PendingSubmission {
         let Some(key) = &self.key else { return SubmitRecovery::Fail };
         match connection.find_job(&JobRef::Key(key.clone())) {
             JobLocation::Found(job) => SubmitRecovery::Accepted(job),
-            JobLocation::Unavailable(_) | JobLocation::Nowhere => SubmitRecovery::Resend,
+            JobLocation::Unavailable(_) | JobLocation::Exposed(_) | JobLocation::Nowhere => SubmitRecovery::Resend,
         }
     }
 

@@ -17,7 +17,7 @@ use mutirao_wire::{
 };
 
 use super::ask::AskError;
-use super::connection::Connection;
+use super::connection::{Connection, ConnectionError};
 use super::credentials::Credentials;
 use super::question::{all_pages, question};
 
@@ -67,6 +67,8 @@ struct MasterEndpoint {
     is_named: bool,
     id: Option<ServerId>,
     down_since: Option<Instant>,
+    /// Whether the last connection was given up because it would have exposed the token.
+    is_exposed: bool,
 }
 
 impl KnownMastersState {
@@ -102,7 +104,13 @@ impl KnownMastersState {
         } else if self.masters.len() < MAX_MASTERS {
             let silence = entry.last_seen.filter(|_| !is_alive);
             let down_since = silence.and_then(|silence| Instant::now().checked_sub(silence));
-            self.masters.push(MasterEndpoint { address, is_named: false, id: entry.server_id, down_since });
+            self.masters.push(MasterEndpoint {
+                address,
+                is_named: false,
+                id: entry.server_id,
+                down_since,
+                is_exposed: false,
+            });
         }
     }
 }
@@ -119,7 +127,13 @@ impl KnownMasters {
         let mut known = KnownMastersState::default();
         for address in [first].into_iter().chain(others).take(MAX_MASTERS) {
             if known.find_mut(&address).is_none() {
-                known.masters.push(MasterEndpoint { address, is_named: true, id: None, down_since: None });
+                known.masters.push(MasterEndpoint {
+                    address,
+                    is_named: true,
+                    id: None,
+                    down_since: None,
+                    is_exposed: false,
+                });
             }
         }
         KnownMasters(Arc::new(Mutex::new(known)))
@@ -203,8 +217,9 @@ impl KnownMasters {
         true
     }
 
-    /// Records whether a master was reachable.
-    pub(crate) fn set_reachable(&self, address: &Address, is_reachable: bool) {
+    /// Records the outcome of connecting to a master.
+    pub(crate) fn on_opened(&self, address: &Address, outcome: &Result<(), ConnectionError>) {
+        let is_reachable = outcome.is_ok();
         let mut known = self.state();
         // Repeat the discovery, because a master that has returned may know of further masters.
         if is_reachable && known.find_mut(address).is_some_and(|master| master.down_since.is_some()) {
@@ -212,7 +227,14 @@ impl KnownMasters {
         }
         if let Some(master) = known.find_mut(address) {
             master.down_since = (!is_reachable).then(|| master.down_since.unwrap_or_else(Instant::now));
+            master.is_exposed = matches!(outcome, Err(ConnectionError::Unencrypted(_)));
         }
+    }
+
+    /// The first of these masters, if none of them may be sent the token. Waiting for them is then pointless.
+    pub(crate) fn first_if_all_exposed(&self, addresses: &[Address]) -> Option<Address> {
+        let is_exposed = |address| self.state().find_mut(address).is_some_and(|master| master.is_exposed);
+        if addresses.iter().all(is_exposed) { addresses.first().cloned() } else { None }
     }
 
     /// Whether the last connection to this master has failed.
@@ -362,7 +384,7 @@ mod tests {
         let job = |id| JobRef::Id(JobId::new(id).unwrap());
         let not_found_at = [address("b:1")];
         masters.state().masters[0].id = ServerId::new("3fa9c1d2-0000");
-        masters.set_reachable(&address("a:1"), false);
+        masters.on_opened(&address("a:1"), &Err(ConnectionError::NobodyListens(address("a:1"))));
         assert_eq!(masters.possible_holders(&job("77777777-1-1"), &not_found_at), [address("a:1")]);
         masters.state().masters[0].down_since = Instant::now().checked_sub(OUTAGE_TIMEOUT);
         assert_eq!(masters.possible_holders(&job("77777777-1-1"), &not_found_at), []);

@@ -146,7 +146,7 @@ impl JobWaiter<'_> {
                 };
                 let queried = channel.address().clone();
                 let awaited = match job {
-                    Some(job) => relocate_job(channel, &job, &error, &mut wait_state),
+                    Some(job) => relocate_job(channel, &job, &error, &mut wait_state)?,
                     None => match submission.on_error(channel, &error, wait_state.refusal) {
                         SubmitRecovery::Accepted(job) => {
                             self.record_accepted(&job, channel.address(), &mut wait_state);
@@ -380,20 +380,22 @@ impl JobWaitState {
 }
 
 /// Looks for the job after its query has failed. Returns the master to wait for, or `None` if the error is final.
+/// Fails if the job can only be on masters that may not be sent the token.
 fn relocate_job(
     channel: &mut dyn RequestChannel,
     job: &JobRef,
     error: &AskError,
     wait_state: &mut JobWaitState,
-) -> Option<Address> {
+) -> Result<Option<Address>, ConnectionError> {
     let is_busy = matches!(error, AskError::Refused(_, answer) if answer.retry) && wait_state.job.is_some();
     let is_unavailable = (error.is_unavailable() && wait_state.has_connected) || is_busy;
     let is_unknown = error.is_code(&ErrorCode::NotFound);
     if !(is_unavailable || is_unknown || error.is_unreachable()) {
-        return None;
+        return Ok(None);
     }
     let queried = channel.address().clone();
-    match channel.find_job(job) {
+    Ok(match channel.find_job(job) {
+        JobLocation::Exposed(master) if is_unknown => return Err(ConnectionError::Unencrypted(master)),
         JobLocation::Found(view) => {
             wait_state.job = Some(view.job_id.clone());
             wait_state.last = Some(*view);
@@ -401,7 +403,7 @@ fn relocate_job(
         }
         JobLocation::Unavailable(master) if is_unknown || is_unavailable => Some(master),
         _ => is_unavailable.then_some(queried),
-    }
+    })
 }
 
 /// Builds an answer from a job's last known state, for when the wait times out while its master is unavailable.

@@ -33,8 +33,8 @@ fn a_file_that_gets_a_credential_is_private() {
     use std::os::unix::fs::MetadataExt;
 
     let site = SecuredDir::new();
-    let master = site.node("--secret-file secret");
-    let backup = format!("node admin backup --secret-file secret --to {}", master.address());
+    let master = crate::support::farm::TestMaster::start(&[]);
+    let backup = format!("node admin backup --to {}", master.address());
     succeeds(&mut site.shell(&format!(
         "umask 022; touch old old.tar; chmod 666 old
         node admin token --secret-file secret --role admin > new

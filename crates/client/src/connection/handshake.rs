@@ -74,7 +74,7 @@ impl Connection {
 
     fn open(&mut self) -> Result<(), ConnectionError> {
         let opened = self.log_in(true).inspect_err(|_| self.disconnect());
-        self.masters.set_reachable(&self.address, opened.is_ok());
+        self.masters.on_opened(&self.address, &opened);
         let opened = opened.and_then(|()| match self.required {
             Some(capability) if self.link.take_if(|link| !capability.is_in(&link.announced)).is_some() => {
                 Err(ConnectionError::OlderMaster(self.address.clone(), capability.flag_and_options().1))

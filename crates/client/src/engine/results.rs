@@ -16,7 +16,7 @@ use super::exchange::PipelinedRequests;
 use super::pipeline::{SubmitOutcome, WINDOW};
 use super::spill_map::AcceptedJobs;
 use crate::ask::{AskError, encode_line, refusal};
-use crate::connection::LIVENESS_INTERVAL;
+use crate::connection::{ConnectionError, LIVENESS_INTERVAL};
 use crate::question::question;
 use crate::stalls::stuck_job_note;
 use crate::waiting::status_query;
@@ -195,6 +195,9 @@ pub fn collect_results<T>(
                         tried.push(master.clone());
                     }
                     let awaited = exchange.masters().possible_holders(&JobRef::Id(pending[job].0.clone()), tried);
+                    if let Some(master) = exchange.masters().first_if_all_exposed(&awaited) {
+                        return Err(AskError::from(ConnectionError::Unencrypted(master)).into());
+                    }
                     if awaited.is_empty() {
                         counts.failed += 1;
                         (CollectedStatus::Forgotten, None, Some("no master knows this job any more"))
