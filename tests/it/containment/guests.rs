@@ -31,7 +31,8 @@ fn a_neighbour_widens_no_permissions_and_its_unexpected_changes_are_named() {
     assert_contains(&output, r#"more people access to "b""#);
     assert_eq!(project.sh(0, "ls -l a b | cut -c-10"), "-rwxr-xr-x -rwx------");
 
-    let ordinary = project.sh(0, "for n in 1 2; do $M --neighbours 'date +%N > $(echo out).{}' ::: a b; done");
+    let ordinary =
+        project.sh(0, "rm .envrc; for n in 1 2; do $M --neighbours 'date +%N > $(echo out).{}' ::: a b; done");
     assert!(!ordinary.contains("warning"), "{ordinary}");
     let saved = project.sh(0, "$0 submit --neighbours --output-dir . -- sh -c 'echo job | tee run .profile'");
     assert_contains(&saved, r#"changed "run", and created the hidden files ".profile""#);

@@ -29,7 +29,7 @@ impl BorrowingProject {
             worker_command(&lender.address(), "lent", &["--allow-exec", &secret]).env("PLACE", "away"),
         );
         let neighbour = format!("{},token-file={}", lender.address(), path("token"));
-        let home = CliFixture::new(&["--neighbour", &neighbour, "--data-dir", &path("home")]);
+        let home = CliFixture::new(&["--neighbour", &neighbour]);
         BorrowingProject { project: MergeProject::with_worker(worker, home), _lender: lender, _credentials: dir }
     }
 }
@@ -76,7 +76,8 @@ fn jobs_with_a_private_file_stay_in_the_lab_and_the_user_is_told_once() {
         let records = project.sh(0, &format!("$0 job ls --batch {batch} --json"));
         records.matches(r#""LAB_ONLY":true"#).count()
     };
-    project.sh(0, "mkdir e f; echo 1 | tee e/.env f/.env");
+    // This job waits until the worker has joined.
+    project.sh(0, "$0 submit --wait -- true; mkdir e f; echo 1 | tee e/.env f/.env");
     let output = project.sh(0, "printf 'd\\ne\\nf\\n' | $0 each --neighbours --batch own --input {} true");
     assert_eq!((output.matches("stay in this lab").count(), kept("own")), (1, 2), "{output}");
     assert!(!project.sh(0, "$0 each --input . true ::: 1").contains("stay in this lab"));

@@ -75,7 +75,7 @@ pub(super) fn private_content(path: &Path) -> Option<Withheld> {
         Some(Withheld::Credential)
     } else if contains_invitation(&text) {
         Some(Withheld::Invitation)
-    } else if is_of_git(path) && contains_git_password(&String::from_utf8_lossy(&text)) {
+    } else if has_git_password(path, &text) {
         Some(Withheld::GitPassword)
     } else {
         None
@@ -88,7 +88,7 @@ fn searched_part(path: &Path) -> io::Result<Vec<u8>> {
     file.read_to_end(&mut start)?;
     if file.limit() == 0 && !start.contains(&0) {
         // A repository's configuration grows with its branches, and is searched to its end.
-        let is_whole = path.ends_with("config") && is_of_git(path);
+        let is_whole = is_git_configuration(path);
         file.set_limit(if is_whole { u64::MAX } else { SEARCHED_TEXT_BYTES - SEARCHED_BYTES });
         file.read_to_end(&mut start)?;
     }
@@ -141,33 +141,43 @@ fn contains_invitation(text: &[u8]) -> bool {
     })
 }
 
-/// Whether this file may have the addresses of a repository's remotes. Its logs repeat those that were typed.
-fn is_of_git(path: &Path) -> bool {
-    let is_setting = [".gitmodules", ".gitconfig", ".lfsconfig"].iter().any(|name| path.ends_with(name));
-    let is_in = |name: &str| path.iter().any(|part| part == name);
-    let is_bare = path.ends_with("config") && path.with_file_name("HEAD").exists();
-    is_setting || is_bare || is_in(".git") && !is_in("hooks") && !is_in("objects")
+/// Whether this is the configuration of a repository, a submodule or a user.
+fn is_git_configuration(path: &Path) -> bool {
+    match path.file_name().and_then(|name| name.to_str()) {
+        Some(".gitmodules" | ".gitconfig" | ".lfsconfig" | "config.worktree") => true,
+        Some("config") => path.iter().any(|part| part == ".git") || path.with_file_name("HEAD").exists(),
+        _ => false,
+    }
 }
 
-/// Whether a file of Git has a password or a token: in a URL, an HTTP header, a credential helper or a setting.
-fn contains_git_password(text: &str) -> bool {
-    let text = text.to_lowercase();
-    let is_in_url = text.split("://").skip(1).any(|rest| {
-        let authority = rest.split(['/', '\n', ' ', '\t']).next().unwrap_or_default();
-        authority.rsplit_once('@').is_some_and(|(user, _)| {
-            let has_password = user.split_once(':').is_some_and(|(_, password)| !password.is_empty());
-            has_password || user.len() >= MIN_TOKEN_LEN && user.contains(|it: char| it.is_ascii_digit())
-        })
-    });
-    let is_in_setting = text.lines().filter_map(|line| line.split_once('=')).any(|(key, value)| {
-        let key = key.rsplit(']').next().unwrap_or_default().trim();
-        let says_so = ["password", "smtppass", "token", "secret"].iter().any(|end| key.ends_with(end));
-        let is_secret =
-            says_so || ["pass", "extraheader"].contains(&key) || key == "helper" && value.contains("password=");
-        // A log has the subjects of commits, in which any words may stand before an equals sign.
-        is_secret && !key.contains(char::is_whitespace) && !value.trim().is_empty()
-    });
-    is_in_url || is_in_setting
+/// Whether this is a file of Git with a password or a token. Its logs repeat the URLs that were typed.
+fn has_git_password(path: &Path, text: &[u8]) -> bool {
+    let is_in = |name: &str| path.iter().any(|part| part == name);
+    let is_configuration = is_git_configuration(path);
+    let is_searched = is_configuration || is_in(".git") && !is_in("hooks") && !is_in("objects");
+    if !is_searched {
+        return false;
+    }
+    let text = String::from_utf8_lossy(text).to_lowercase();
+    text.split("://").skip(1).any(has_password_in_url) || is_configuration && text.lines().any(is_secret_setting)
+}
+
+/// Whether a URL has a password or a token. `rest` begins after its `://`.
+fn has_password_in_url(rest: &str) -> bool {
+    let authority = rest.split(['/', '\n', ' ', '\t']).next().unwrap_or_default();
+    authority.rsplit_once('@').is_some_and(|(user, _)| {
+        let has_password = user.split_once(':').is_some_and(|(_, password)| !password.is_empty());
+        has_password || user.len() >= MIN_TOKEN_LEN && user.contains(|it: char| it.is_ascii_digit())
+    })
+}
+
+/// Whether a line of Git's configuration, in lower case, sets a password, a token or an HTTP header.
+fn is_secret_setting(line: &str) -> bool {
+    let Some((key, value)) = line.split_once('=') else { return false };
+    let key = key.rsplit(']').next().unwrap_or_default().trim();
+    let says_so = ["password", "smtppass", "token", "secret"].iter().any(|end| key.ends_with(end));
+    let is_secret = says_so || ["pass", "extraheader"].contains(&key) || key == "helper" && value.contains("password=");
+    is_secret && !value.trim().is_empty()
 }
 
 fn is_lab_secret(text: &str) -> bool {

@@ -243,6 +243,8 @@ struct InputDirectory {
     /// How far up its files are compared with others: to the innermost directory that a `.mutiraoignore` names, or else
     /// to the top of the project.
     top: PathBuf,
+    /// Whether its name makes its files credentials, unless they are code.
+    has_credential_name: bool,
     /// Whether it is a cache, whose permissions a tool has chosen.
     is_cache: bool,
     /// Whether a tool has chosen the names too, such as mypy's `secrets.meta.json`, or Git's for a branch `fix-token`.
@@ -265,11 +267,12 @@ impl InputPrivacy {
         let dir = self.directory(within.parent()?);
         let real = real_entry(&dir.real, &path)?;
         let is_cache = dir.is_cache || is_cache(within);
-        // Behind a link, the names count from where the real path parts from the project, as in `.ssh/config`.
-        let shared = self.privacy.base.ancestors().find(|above| real.starts_with(above)).unwrap_or(Path::new(""));
-        let name = self.name.join(within);
-        let has_name =
-            has_credential_name(&name) || real != path && real.strip_prefix(shared).is_ok_and(has_credential_name);
+        let has_own_name = if dir.has_credential_name {
+            has_credential_name(&self.name.join(within))
+        } else {
+            has_credential_name(within.file_name()?.as_ref())
+        };
+        let has_name = has_own_name || real != path && has_credential_name(self.name_of_target(&real));
         let is_restricted = || self.is_restricted(&path, &real, &dir.top);
         let own = if has_name && !dir.has_derived_names {
             Some(Withheld::Credential)
@@ -285,6 +288,11 @@ impl InputPrivacy {
         }
         let pattern = literal_pattern(&TreePath::from_path(found.strip_prefix(&self.privacy.base).ok()?)?);
         Some(PrivateFile { path: found, reason, ignore_file: self.privacy.base.join(IGNORE_FILE), pattern })
+    }
+
+    /// The part of a link's target that follows what it has in common with the project's path, such as `.ssh/config`.
+    fn name_of_target<'a>(&self, real: &'a Path) -> &'a Path {
+        self.privacy.base.ancestors().find_map(|above| real.strip_prefix(above).ok()).unwrap_or(real)
     }
 
     fn directory(&mut self, within: &Path) -> InputDirectory {
@@ -309,6 +317,7 @@ impl InputPrivacy {
         let found = InputDirectory {
             real,
             top: top.clone(),
+            has_credential_name: has_credential_name(&name.join("file")),
             is_cache,
             has_derived_names: above.as_ref().is_some_and(|it| it.has_derived_names) || is_tool_cache && !has_copies,
             restricted: above.and_then(|above| above.restricted).or(is_restricted.then_some(path)),

@@ -151,7 +151,7 @@ fn content_makes_a_file_private_whatever_it_is_called() {
         (".git/modules/m/config", b"[http]\n\textraHeader = Authorization: basic eA==".into(), Some(GitPassword)),
         (".git/config", b"helper = \"!f() { echo password=x; }; f\"".into(), Some(GitPassword)),
         (".git/logs/HEAD", b"0 1 Ana <a@b> 1\tpull https://ana:x@host/a".into(), Some(GitPassword)),
-        (".git/logs/HEAD", b"0 1 Ana <a@b> 1\tcommit: Set token = None".into(), None),
+        (".git/COMMIT_EDITMSG", b"token = None".into(), None),
         (".git/config", b"url = ssh://git@host:22/a\nurl = https://ana@host/a:b@c\nhelper = store".into(), None),
     ];
     for (number, (name, content, expected)) in cases.into_iter().enumerate() {
