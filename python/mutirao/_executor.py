@@ -540,7 +540,7 @@ class Executor(concurrent.futures.Executor):
         return identity._replace(digest=digest, former=tuple(former))
 
     def _keep_private(self) -> None:
-        """Keeps all further calls in the lab once the kit has a withheld file, or the user's files have a private one."""
+        """Keeps all further calls in the lab once the kit has a withheld file, or the inputs have a private one."""
         if "LAB_ONLY" not in self._job:
             files = self._calls.files
             if self._withholds_files and not self._kit.may_leave_lab or files and files.has_private_file():
