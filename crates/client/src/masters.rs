@@ -90,7 +90,7 @@ impl KnownMastersState {
         let address =
             if is_on_same_host { Address { host: from.host.clone(), ..entry.address } } else { entry.address };
         let is_alive = entry.status == Status::Alive;
-        let is_other_account = |socket: SocketAddr| socket.ip().is_loopback() && !account::is_own_listener(socket);
+        let is_other_account = |socket: SocketAddr| socket.ip().is_loopback() && account::is_other_listener(socket);
         if self.is_own_account && is_alive && address.socket().is_some_and(is_other_account) {
             self.masters.retain(|master| master.is_named || master.address != address);
         } else if let Some(master) = self.find_mut(&address) {

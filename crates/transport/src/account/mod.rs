@@ -64,10 +64,15 @@ pub fn was_own(remote: SocketAddr) -> bool {
     locked(&OWN_LISTENERS).contains(&canonical(remote))
 }
 
-/// Whether this account listens at `address`, which is on this machine. No connection is made.
-pub fn is_own_listener(address: SocketAddr) -> bool {
+/// Whether another account listens at `address`, which is on this machine. No connection is made. Where the system does
+/// not name the owners of sockets, that is assumed of every address without a key.
+pub fn is_other_listener(address: SocketAddr) -> bool {
     let address = canonical(address);
-    AccountKey::line_for(address).is_some() || owners::of_listener(address) == Some(user_id())
+    if owners::are_known() {
+        owners::of_listener(address).is_some_and(|owner| owner != user_id())
+    } else {
+        AccountKey::line_for(address).is_none()
+    }
 }
 
 /// Whether the system says that this account has opened the connection that was accepted at `local` from `remote`.
