@@ -174,7 +174,7 @@ impl CheckIgnore {
 
 impl Drop for CheckIgnore {
     fn drop(&mut self) {
-        // Waiting closes its input, which ends it.
+        // `wait` closes Git's standard input, and Git then exits.
         let _: io::Result<_> = self.child.wait();
     }
 }

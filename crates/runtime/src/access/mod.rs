@@ -377,7 +377,8 @@ impl AccessGate<'_> {
         }
         if let Some(Message { body, .. }) = &mut message
             && matches!(body.bare(), Body::WorkersAnswer(_))
-            && let Some(slot) = self.sockets.connections.find(link).filter(|_| self.access.is_active)
+            && self.access.is_active
+            && let Some(slot) = self.sockets.connections.find(link)
             && let Some(user) = self.rights(slot).user()
         {
             users::hide_gpu_jobs(body, user);
