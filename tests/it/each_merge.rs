@@ -122,7 +122,8 @@ fn permissions_and_the_users_links_apply_as_in_a_terminal() {
     project.sh(0, "$M ::: 'chmod u+w a' 'mv b moved' 'echo 6 | tee results/new e'");
     assert_eq!(project.sh(0, "ls -l a moved | cut -c-10; cat ../disk/new ../e"), "-rw-r--r-- -r--r--r-- 6 6");
     project.sh(0, "$M ::: 'rm -r results' && test ! -e results -a -e ../disk/new");
-    assert_contains(&project.sh(0, "$M ::: 'mkdir -m 500 private'"), r#"permissions of the directories "private""#);
+    assert_contains(&project.sh(0, "$M ::: 'mkdir -m 500 private'"), r#"directories "private" to others, or closed"#);
+    assert_eq!(project.sh(0, "ls -ld private | cut -c-10"), "drwx------");
 }
 
 #[test]
