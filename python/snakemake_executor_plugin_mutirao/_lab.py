@@ -154,7 +154,7 @@ class Lab:
         if needs_library and (entries := library_for(frozenset(step.modules))):
             shared.append(self._once(entries, lambda: self._link(entries))["PATH"])
         scripts = [str(Path(__file__).with_name(name)) for name in ("rule", "_observer.py")]
-        upload = {"TASK": "UPLOAD", "PATHS": [*scripts, *shared]}
+        upload: Fields = {"TASK": "UPLOAD", "PATHS": [*scripts, *shared]}
         base = self._once(tuple(shared), lambda: self._ask(upload))
         inputs = [f"./{path}" for path in step.inputs if step.inputs.isdisjoint(map(str, Path(path).parents))]
         in_place = sorted({*step.in_place, *probes})
