@@ -35,17 +35,20 @@ const CASES: [(&str, &str); 7] = [
 
 /// `prefix` comes before the worker's command.
 fn compare(prefix: &str, has_own_path: bool) {
-    let master = TestMaster::start(&[]);
-    let address = master.address();
     let user = Account::unprivileged("laptop", 61041 + u32::from(has_own_path));
     let other = Account::unprivileged("lab-2", 61043 + u32::from(has_own_path));
-    let worker = format!("{prefix} exec node worker --master {address} --allow-exec --slots 2");
+    user.ok("node admin secret secret");
+    let master = TestMaster::start(&["--secret-file", user.path("secret").to_str().unwrap()]);
+    let address = master.address();
+    fs::write(other.path("token"), user.ok("node admin token --secret-file secret --role worker")).unwrap();
+    let worker = format!("{prefix} exec node worker --master {address} --token-file token --allow-exec --slots 2");
     let _worker = TestProcess::spawn(&mut other.shell(&worker));
-    user.until(&format!("node submit --to {address} --wait -- true"));
+    user.until(&format!("node submit --to {address} --secret-file secret --wait -- true"));
     let run = |script: &str| {
         fs::write(user.path("script"), script).unwrap();
         let files = "find .. -type f -exec md5sum {} + | sort; find .. -type l | sort";
-        user.ok(&format!("{PROJECT}NODE_TO={address} sh -e ~/script 2> ~/said || echo failed; {files}"))
+        let variables = format!("NODE_TO={address} NODE_SECRET_FILE=~/secret");
+        user.ok(&format!("{PROJECT}{variables} sh -e ~/script 2> ~/said || echo failed; {files}"))
     };
     for (options, line) in CASES {
         let names_root = line.contains("ROOT");

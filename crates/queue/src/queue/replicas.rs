@@ -295,6 +295,7 @@ impl Queue {
             from_backup: false,
             spec,
             revision: job.revision(),
+            lab_only: job.options().is_some_and(|options| options.lab_only),
             status,
             attempt,
             spared,
@@ -395,7 +396,7 @@ impl Queue {
             _ => {}
         }
         if let Some(revision) = other.0.filter(|_| is_revised) {
-            self.revise(number, revision, !replica.status.is_ended());
+            self.revise(number, revision, replica.lab_only, !replica.status.is_ended());
         }
         let JobCopy { status: new, attempt, spared, run, result, reason, seen, .. } = replica;
         self.set_after_seen(number, seen, now);

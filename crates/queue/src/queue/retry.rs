@@ -33,14 +33,7 @@ impl Job {
 }
 
 fn revision(first_attempt: u32, timeout: Duration, options: &JobOptions) -> Revision {
-    Revision {
-        first_attempt,
-        timeout,
-        needs: options.needs.clone(),
-        files: options.files.clone(),
-        tree: options.tree,
-        lab_only: options.lab_only,
-    }
+    Revision { first_attempt, timeout, needs: options.needs.clone(), files: options.files.clone(), tree: options.tree }
 }
 
 impl Queue {
@@ -79,7 +72,7 @@ impl Queue {
             self.record_span(number, AttemptState::Failed, now);
         }
         self.remove_from_index(number);
-        self.revise(number, revision(first_attempt, timeout, &options), false);
+        self.revise(number, revision(first_attempt, timeout, &options), options.lab_only, false);
         self.requeue(number, now);
         Ok(())
     }
@@ -95,7 +88,7 @@ impl Queue {
 
     /// Applies a revision (the changed limits or inputs of a retry) to a job that is in no index. The caller then sets
     /// and persists the job's next state. `is_open` means that the job counts as unfinished in its ready queue.
-    pub(super) fn revise(&mut self, number: JobNumber, revision: Revision, is_open: bool) {
+    pub(super) fn revise(&mut self, number: JobNumber, revision: Revision, lab_only: bool, is_open: bool) {
         let Some(job) = self.table.get(number) else { return };
         let before = job.class;
         let time =
@@ -105,7 +98,7 @@ impl Queue {
         let mut options = job.options().cloned().unwrap_or_default();
         options.needs = revision.needs;
         options.tree = revision.tree;
-        options.lab_only = revision.lab_only;
+        options.lab_only = lab_only;
         // The job's `IDENTITY` is a fingerprint that includes the old inputs, so drop it if they change.
         options.identity.take_if(|_| options.files != revision.files);
         if options.files != revision.files

@@ -57,6 +57,9 @@ declare! {
         pub spec: Option<CopiedSpec> = "SPEC" | "SPEC_2" as VersionedSpec,
         /// `REVISION`, if `RETRY` has changed the job.
         pub revision: Option<crate::Revision> = "REVISION",
+        /// `LAB_ONLY`: whether the job is kept from neighbours. The receiver adopts it with a newer revision, whose
+        /// files may be private.
+        pub lab_only: bool = "LAB_ONLY" as Sparse,
         /// `STATUS`. A DELAYED job is reported as QUEUED.
         pub status: JobStatus = "STATUS",
         /// `ATTEMPT`: the number of attempts that have ended.

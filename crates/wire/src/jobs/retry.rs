@@ -55,8 +55,6 @@ declare! {
         pub files: Option<ServiceName> = "FILES" as NameField,
         /// `TREE`: whether the file set contains directories or executables.
         pub tree: bool = "TREE" as Sparse,
-        /// `LAB_ONLY`: whether the job is kept from neighbours.
-        pub lab_only: bool = "LAB_ONLY" as Sparse,
     }
 }
 

@@ -6,7 +6,7 @@ use super::*;
 use crate::queue::MergeResult;
 
 impl QueueHarness {
-    /// Retries a job with 4 slots and a timeout of 77 s.
+    /// Retries a job with 4 slots and a timeout of 77 s. New files keep it in the lab.
     fn retry(&mut self, number: JobNumber, files: Option<&str>) -> Result<(), ErrorAnswer> {
         let options =
             literal!(RetryOptions { cancelled: true, slots: Some(4), memory: None, timeout: Some(SECOND * 77) });
@@ -15,7 +15,7 @@ impl QueueHarness {
             options,
             files: files.map(name),
             tree: false,
-            lab_only: false,
+            lab_only: files.is_some(),
         };
         self.queue.retry(number, &retry, self.now).map(|()| self.collect())
     }
@@ -92,6 +92,7 @@ fn a_revised_job_outranks_any_earlier_replica() {
         own.cancel_and_settle(number);
         own.retry(number, Some("new")).unwrap();
         let [newer, older] = [&own, &other].map(|it| it.queue.replica_of(number, false, it.now).unwrap());
+        assert!(newer.lab_only && !older.lab_only);
         assert_eq!(own.queue.merge(number, older, true, own.now), MergeResult::Ahead);
         assert_eq!(other.queue.merge(number, newer.clone(), false, other.now), MergeResult::Applied);
         other.settle_all();
