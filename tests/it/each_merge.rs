@@ -237,6 +237,14 @@ fn a_partly_failed_run_is_repeated_on_the_old_files_or_refused() {
     project.sh(1, &format!("echo 'test $1 = a && echo old >> $1' > later; {later}"));
     project.sh(0, &format!("echo 'echo new >> $1' > later; {}", later.replace("--batch", "--detach --batch")));
     assert_contains(&project.sh(0, "$0 batch results later --wait; true"), r#"outdated by changes to "later""#);
+
+    // That includes a run that was killed after it had saved its last job. Printing that job blocks it until then.
+    let last = "$0 each --input . --output . --batch last 'sh last {}' ::: a b";
+    project.sh(1, &format!("echo 'test $1 = a && echo old >> $1' > last; {last}"));
+    let killed = format!("sh -c 'echo $$; exec \"$@\"' sh {last} | {{ read pid; head -c 1; kill -9 $pid; wc; }}");
+    project.sh(0, &format!("echo 'echo new >> $1; seq 100000' > last; {killed}"));
+    let collected = project.sh(0, "$0 batch results last --wait > /dev/null; true");
+    assert_contains(&collected, r#"outdated by changes to "last""#);
 }
 
 #[test]

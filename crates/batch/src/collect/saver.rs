@@ -51,7 +51,7 @@ impl JobSaver {
         let destinations = BTreeSet::from_iter(pending.values().flat_map(|job| &job.output_dirs).chain(&dir).cloned());
         let expects_files = !destinations.is_empty();
         let saved = SavedOutputs::new(Some(batch), destinations, false);
-        let edits = if pending.is_empty() { Vec::new() } else { EditTracker::with_unsaved_jobs(&saved) };
+        let edits = EditTracker::unfinished(batch, (!pending.is_empty()).then_some(&saved));
         let edits = edits.into_iter().map(Arc::new).collect();
         let mut merges = Vec::from_iter(pending.values().filter_map(|job| job.merge.clone()));
         merges.sort_by_key(Arc::as_ptr);

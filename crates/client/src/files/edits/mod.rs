@@ -131,16 +131,23 @@ impl EditTracker {
         }))
     }
 
-    /// Loads a tracker for each command in the current directory that has jobs with unsaved files. Rolls back the jobs
-    /// that a killed client was saving.
-    pub fn with_unsaved_jobs(saved: &SavedOutputs) -> Vec<EditTracker> {
-        let states = EditLog::all().map(|mut log| {
-            log.roll_back(saved);
-            let awaited = log.jobs.values().filter(|job| !matches!(job.stage, SaveStage::Saved(..)));
-            let accepted = awaited.map(|job| (job.id.clone(), job.clone())).collect();
-            EditTrackerState { log, accepted, is_run_stored: true, ..EditTrackerState::default() }
+    /// Loads a tracker for each command in the current directory that has left something to the one that collects
+    /// `batch`: jobs with unsaved files, or a warning that it may not have lived to print.
+    ///
+    /// Rolls back the jobs that a killed client was saving. `saved` is `None` if no files will be saved.
+    pub fn unfinished(batch: &BatchName, saved: Option<&SavedOutputs>) -> Vec<EditTracker> {
+        let states = EditLog::all().map(|log| {
+            let mut state = EditTrackerState { log, is_run_stored: true, ..EditTrackerState::default() };
+            if let Some(saved) = saved {
+                state.log.roll_back(saved);
+                let awaited = state.log.jobs.values().filter(|job| !matches!(job.stage, SaveStage::Saved(..)));
+                state.accepted = awaited.map(|job| (job.id.clone(), job.clone())).collect();
+            }
+            state.recall_outdated(batch);
+            state
         });
-        states.filter(|state| !state.accepted.is_empty()).map(|state| EditTracker(Mutex::new(state))).collect()
+        let has_work = |state: &EditTrackerState| !state.accepted.is_empty() || state.outcome.outdated > 0;
+        states.filter(has_work).map(|state| EditTracker(Mutex::new(state))).collect()
     }
 
     /// Whether an earlier run has edited or merged files, and has not finished.
@@ -301,7 +308,6 @@ impl EditTracker {
     ) -> io::Result<Option<Vec<PathBuf>>> {
         let take = |edits: &'a EditTracker| Some((edits, locked(&edits.0).accepted.remove(id.as_str())?));
         let Some((edits, job)) = all.into_iter().find_map(take) else { return save() };
-        locked(&edits.0).recall_outdated(&job.run);
         locked(&edits.0).store(EditJob { stage: SaveStage::Saving(saved.files.log_id()), ..job.clone() });
         let merged = save()?;
         let stage = merged.as_ref().map_or(SaveStage::Awaited, |merged| {
@@ -359,12 +365,11 @@ pub fn outdated_by_retry(
 }
 
 impl EditTrackerState {
-    /// Lets a command that collects the jobs of a `run` give that run's warning, which it may not have lived to print.
-    fn recall_outdated(&mut self, run: &str) {
-        if self.run.id == run || self.outcome.outdated > 0 {
-            return;
-        }
-        for job in self.log.jobs.values().filter(|job| job.run == run && !job.outdated_by.is_empty()) {
+    /// Counts the outdated results that the unfinished runs of `batch` have kept.
+    fn recall_outdated(&mut self, batch: &BatchName) {
+        let mut runs = self.log.unfinished_runs();
+        runs.retain(|run| self.log.runs.get(run).is_some_and(|run| run.batch.as_deref() == Some(batch.as_str())));
+        for job in self.log.jobs.values().filter(|job| runs.contains(&job.run) && !job.outdated_by.is_empty()) {
             self.outcome.outdated += 1;
             self.outcome.changes.extend(job.outdated_by.iter().cloned());
         }
