@@ -167,7 +167,7 @@ fn with_keys_only_the_owner_sends_and_reads_commands() {
 }
 
 #[test]
-#[ignore = "needs root and setpriv"]
+#[ignore = "needs root and setpriv: .ci/run ignored"]
 fn a_client_that_becomes_another_user_neither_sends_nor_reads_commands() {
     only_the_owner_sends_and_reads_commands(Person::with_id(4301), Person::with_id(4302));
 }
@@ -178,7 +178,7 @@ fn with_keys_workers_and_peers_of_another_account_get_no_commands() {
 }
 
 #[test]
-#[ignore = "needs root and setpriv"]
+#[ignore = "needs root and setpriv: .ci/run ignored"]
 fn a_node_that_becomes_another_user_gets_no_commands() {
     workers_and_peers_of_another_account_get_no_commands(Person::with_id(4303), Person::with_id(4304));
 }
@@ -215,7 +215,7 @@ fn the_key_works_by_hand_and_a_proxy_does_not_speak_for_the_owner() {
 }
 
 #[test]
-#[ignore = "needs user namespaces"]
+#[ignore = "needs user namespaces: .ci/run ignored"]
 fn a_client_without_an_address_does_not_use_the_master_of_another_account() {
     let person = Person::with_key();
     let script = r#"ip link set lo up

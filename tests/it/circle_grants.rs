@@ -22,7 +22,7 @@ fn run_to_end(borrower: &Account, line: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs Landlock"]
+#[ignore = "needs Landlock: .ci/run ignored"]
 fn a_member_gets_the_grants_of_an_invited_neighbour_only_while_its_circle_is_trusted() {
     let owner = lab("hub");
     fs::create_dir(owner.path("shared")).unwrap();

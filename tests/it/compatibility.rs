@@ -163,7 +163,7 @@ fn a_master_opens_what_release_0_1_has_written() {
 }
 
 #[test]
-#[ignore = "writes a fixture anew with the binary of a release: MUTIRAO_RELEASE=PATH"]
+#[ignore = "manual: writes a fixture anew with the binary of a release, at MUTIRAO_RELEASE"]
 fn a_release_writes_its_fixture() {
     let program = std::env::var("MUTIRAO_RELEASE").expect("MUTIRAO_RELEASE is the path of the binary");
     let version = Command::new(&program).arg("--version").output().expect("it runs").stdout;

@@ -46,7 +46,7 @@ fn installations(worker: &Account) -> String {
 }
 
 #[test]
-#[ignore = "needs micromamba"]
+#[ignore = "needs micromamba: .ci/run conda-local"]
 fn a_sandboxed_neighbour_installs_once_does_its_share_and_gets_only_new_archives() {
     let ana = lab("alpha");
     let rui = invited(&ana, "--neighbour rui", &format!("{LOCAL} --name beta"));
@@ -77,7 +77,7 @@ fn a_sandboxed_neighbour_installs_once_does_its_share_and_gets_only_new_archives
 }
 
 #[test]
-#[ignore = "needs micromamba"]
+#[ignore = "needs micromamba: .ci/run conda-local"]
 fn an_environment_outlasts_a_restart_but_not_a_change_and_has_nothing_of_the_owner() {
     let owner = Account::new();
     owner.ok("echo 'dry_run: true' >.condarc; echo 'def main(): print(0)' >shout.py");
@@ -98,7 +98,7 @@ fn an_environment_outlasts_a_restart_but_not_a_change_and_has_nothing_of_the_own
 }
 
 #[test]
-#[ignore = "needs micromamba"]
+#[ignore = "needs micromamba: .ci/run conda-local"]
 fn an_installation_continues_without_its_job_and_restarts_after_a_crash() {
     let ana = lab("alpha");
     set_up_conda(&ana, "gate");
@@ -113,7 +113,7 @@ fn an_installation_continues_without_its_job_and_restarts_after_a_crash() {
 }
 
 #[test]
-#[ignore = "needs micromamba"]
+#[ignore = "needs micromamba: .ci/run conda-local"]
 fn an_environment_is_used_only_while_it_is_complete() {
     for confine in ["", "--confine"] {
         let ana = Account::new();
@@ -135,7 +135,7 @@ fn an_environment_is_used_only_while_it_is_complete() {
 }
 
 #[test]
-#[ignore = "needs micromamba"]
+#[ignore = "needs micromamba: .ci/run conda-local"]
 fn a_package_that_needs_the_network_is_installed_at_home_instead_of_a_sandbox() {
     let ana = lab("alpha");
     let rui = invited(&ana, "--neighbour rui", &format!("{LOCAL} --name beta"));

@@ -42,7 +42,7 @@ fn each(master: &TestMaster, site: &SecuredDir, options: &str, line: &str) -> Co
 }
 
 #[test]
-#[ignore = "needs root and the memory controller of cgroup v1"]
+#[ignore = "needs root and the memory controller of cgroup v1: .ci/run ignored"]
 fn a_hidden_oom_kill_fails_only_its_own_attempt() {
     let group = MemoryCgroup::new();
     let master = TestMaster::start(&["--retry-pause", "0"]);

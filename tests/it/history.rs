@@ -70,7 +70,7 @@ fn the_history_survives_a_stop_a_kill_and_damage_but_not_fresh() {
 }
 
 #[test]
-#[ignore = "slow: runs 10,000 jobs"]
+#[ignore = "runs 10,000 jobs: .ci/run ignored"]
 fn the_last_10000_jobs_are_kept_although_the_queue_keeps_none() {
     let mut master = TestMaster::start(&["--durability", "memory", "--keep-results", "0", "--timeout", "60"]);
     let _worker = worker(&master, "w1", &["--slots", "16"]);

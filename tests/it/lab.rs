@@ -67,7 +67,7 @@ fn up_and_down_change_only_their_own_line_of_the_crontab() {
 }
 
 #[test]
-#[ignore = "needs Landlock"]
+#[ignore = "needs Landlock: .ci/run ignored"]
 fn sandboxing_is_promised_only_after_a_command_has_run_in_the_sandbox() {
     let alpha = lab("alpha");
     for line in ["node up", "node doctor || true"] {

@@ -74,7 +74,7 @@ fn a_worker_that_was_offline_stops_its_jobs_when_it_returns() {
 }
 
 #[test]
-#[ignore = "needs Landlock"]
+#[ignore = "needs Landlock: .ci/run ignored"]
 fn both_labs_stop_each_others_jobs_whichever_of_them_revokes() {
     for is_by_inviter in [true, false] {
         let alpha = Account::new();

@@ -54,7 +54,7 @@ fn a_plain_machine_needs_no_sandbox_on_its_own_worker_and_gets_no_other_without_
 }
 
 #[test]
-#[ignore = "needs Landlock"]
+#[ignore = "needs Landlock: .ci/run ignored"]
 fn a_plain_machines_commands_are_sandboxed_on_other_machines_through_retries_and_restarts() {
     let alpha = lab("alpha");
     alpha.ok("node up --has home");
@@ -72,7 +72,7 @@ fn a_plain_machines_commands_are_sandboxed_on_other_machines_through_retries_and
 }
 
 #[test]
-#[ignore = "needs Landlock"]
+#[ignore = "needs Landlock: .ci/run ignored"]
 fn another_master_knows_a_plain_machines_own_worker() {
     let alpha = lab("alpha");
     let beta = invited(&alpha, "--master", &format!("{LOCAL} --name beta --has beta"));

@@ -65,7 +65,7 @@ fn each_person_who_uses_a_shared_invitation_is_a_separate_user() {
 }
 
 #[test]
-#[ignore = "needs Landlock"]
+#[ignore = "needs Landlock: .ci/run ignored"]
 fn a_users_commands_and_setups_stay_sandboxed_through_retries_and_restarts() {
     let alpha = lab("alpha");
     let ana = invited(&alpha, "--user ana", "");
@@ -88,7 +88,7 @@ fn a_users_commands_and_setups_stay_sandboxed_through_retries_and_restarts() {
 }
 
 #[test]
-#[ignore = "needs Landlock"]
+#[ignore = "needs Landlock: .ci/run ignored"]
 fn no_job_gets_a_directory_that_a_users_resident_process_may_hold_open() {
     let alpha = lab("alpha");
     let ana = invited(&alpha, "--user ana", "");
@@ -103,7 +103,7 @@ fn no_job_gets_a_directory_that_a_users_resident_process_may_hold_open() {
 }
 
 #[test]
-#[ignore = "needs Landlock"]
+#[ignore = "needs Landlock: .ci/run ignored"]
 fn a_denial_at_a_neighbour_fails_a_users_job() {
     let alpha = lab("alpha");
     let _rui = invited(&alpha, "--neighbour rui", &format!("{LOCAL} --has far"));

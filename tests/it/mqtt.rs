@@ -113,7 +113,7 @@ fn echo(key: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs mosquitto"]
+#[ignore = "needs mosquitto: .ci/run other-programs"]
 fn devices_are_announced_switched_and_removed() {
     let broker = Mosquitto::start();
     let subscriber = broker.listen();
@@ -175,7 +175,7 @@ fn devices_are_announced_switched_and_removed() {
 }
 
 #[test]
-#[ignore = "needs mosquitto"]
+#[ignore = "needs mosquitto: .ci/run other-programs"]
 fn jobs_run_once_and_bad_messages_are_answered() {
     let broker = Mosquitto::start();
     let subscriber = broker.listen();
@@ -227,7 +227,7 @@ fn jobs_run_once_and_bad_messages_are_answered() {
 }
 
 #[test]
-#[ignore = "needs mosquitto"]
+#[ignore = "needs mosquitto: .ci/run other-programs"]
 fn results_and_devices_come_after_a_restart_of_the_broker() {
     let mut broker = Mosquitto::start();
     let master = TestMaster::start(&["--mqtt", &broker.url()]);
@@ -258,7 +258,7 @@ fn results_and_devices_come_after_a_restart_of_the_broker() {
 }
 
 #[test]
-#[ignore = "needs mosquitto"]
+#[ignore = "needs mosquitto: .ci/run other-programs"]
 fn a_job_without_a_key_that_the_broker_repeats_runs_once() {
     let mut broker = Mosquitto::with(SecuredDir::new(), "persistence true\n");
     let master = TestMaster::start(&["--mqtt", &broker.url()]);
@@ -283,7 +283,7 @@ fn a_job_without_a_key_that_the_broker_repeats_runs_once() {
 }
 
 #[test]
-#[ignore = "needs mosquitto"]
+#[ignore = "needs mosquitto: .ci/run other-programs"]
 fn a_burst_is_not_lost_while_the_master_is_behind() {
     let broker = Mosquitto::start();
     let master = TestMaster::start(&["--mqtt", &broker.url()]);
@@ -307,7 +307,7 @@ fn a_burst_is_not_lost_while_the_master_is_behind() {
 }
 
 #[test]
-#[ignore = "needs mosquitto"]
+#[ignore = "needs mosquitto: .ci/run other-programs"]
 fn messages_that_the_broker_refuses_are_named_and_hold_up_no_others() {
     let site = SecuredDir::new();
     let port = free_port();
@@ -328,7 +328,7 @@ fn messages_that_the_broker_refuses_are_named_and_hold_up_no_others() {
 }
 
 #[test]
-#[ignore = "needs mosquitto"]
+#[ignore = "needs mosquitto: .ci/run other-programs"]
 fn tls_and_passwords_work_on_a_protected_master_and_mistakes_are_explained() {
     let site = SecuredDir::new();
     let port = free_port();
@@ -382,7 +382,7 @@ fn tls_and_passwords_work_on_a_protected_master_and_mistakes_are_explained() {
 }
 
 #[test]
-#[ignore = "needs mosquitto"]
+#[ignore = "needs mosquitto: .ci/run other-programs"]
 fn a_broker_without_retained_messages_and_qos_serves_jobs_and_the_last_will() {
     let broker = Mosquitto::with(SecuredDir::new(), "retain_available false\nmax_qos 0\n");
     let subscriber =

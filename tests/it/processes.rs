@@ -154,7 +154,7 @@ fn commands_share_a_watchdog_and_its_death_ends_only_its_command() {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn an_instance_has_its_grace_time_even_if_that_is_longer_than_its_lease() {
     let farm = ExecFarm::start();
     succeeds(&mut farm.command("run app --lease 5", &farm.wrapper("5", "sleep 1000")));
@@ -227,7 +227,7 @@ fn processes_that_together_exceed_the_memory_of_their_job_are_killed() {
 
 #[cfg(target_os = "linux")]
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn a_child_that_has_not_started_its_program_does_not_double_the_memory() {
     let farm = ExecFarm::start();
     // Opening the pipe blocks the child between `vfork` and `exec`.

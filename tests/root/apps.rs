@@ -133,7 +133,7 @@ fn is_spread(instances: &[Value]) -> bool {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn an_app_that_keeps_running_loses_no_request_while_all_masters_are_down_for_a_minute() {
     let mut hosts = AppHosts::start();
     let (_proxy, port) = hosts.web("--keep-running");
@@ -149,7 +149,7 @@ fn an_app_that_keeps_running_loses_no_request_while_all_masters_are_down_for_a_m
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn after_all_workers_restart_the_instances_move_back_to_three_hosts_without_a_lost_request() {
     let mut hosts = AppHosts::start();
     let (_proxy, port) = hosts.web("");
@@ -166,7 +166,7 @@ fn after_all_workers_restart_the_instances_move_back_to_three_hosts_without_a_lo
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn a_hundred_apps_recover_from_a_killed_leader_and_a_killed_worker() {
     let mut hosts = AppHosts::on(machines_alone(HOSTS + 1));
     let app = |nth| format!("[services.s{nth}]\ncommand = ['sleep', '600']\nkeep-running = {}\n", nth % 2 == 0);
@@ -185,7 +185,7 @@ fn a_hundred_apps_recover_from_a_killed_leader_and_a_killed_worker() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn a_worker_leaves_a_master_that_is_cut_off_before_its_instance_stops() {
     let mut hosts = AppHosts::start();
     // This worker is on the operator's machine, and so reaches all masters during the cut.

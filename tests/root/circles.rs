@@ -50,7 +50,7 @@ impl<'a> CircleLab<'a> {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn a_circle_lends_without_its_founder_and_a_removal_reaches_a_member_that_was_away() {
     let [(_open_switch, open), (_hidden_switch, hidden)] = two_labs([3, 2]);
     hidden[1].route_with_nat_to(&hidden[0], &open[0], &open[1..]);
@@ -86,7 +86,7 @@ fn a_circle_lends_without_its_founder_and_a_removal_reaches_a_member_that_was_aw
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn doctor_names_a_pair_of_a_circle_without_a_reachable_port() {
     let (_switch, all) = machines(3);
     for closed in &all[1..] {

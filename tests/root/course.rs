@@ -122,7 +122,7 @@ fn classroom(machines: Vec<NetnsMachine>) -> CourseMachines {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn all_four_sprints_work_on_each_day_of_a_course() {
     let (_switch, machines) = machines(3);
     let mut classroom = classroom(machines);
@@ -133,7 +133,7 @@ fn all_four_sprints_work_on_each_day_of_a_course() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn another_machine_is_told_why_it_is_not_sent_to_a_master_on_loopback() {
     let (_switch, machines) = machines(2);
     let room = classroom(machines);
@@ -157,7 +157,7 @@ fn another_machine_is_told_why_it_is_not_sent_to_a_master_on_loopback() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn the_hint_for_a_one_sided_peer_works() {
     let (_switch, machines) = machines(2);
     let room = classroom(machines);

@@ -136,7 +136,7 @@ const EPHEMERAL: [&str; 1] = ["--ephemeral"];
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 #[test]
-#[ignore = "needs root, ip and nft"]
+#[ignore = "needs root, ip and nft: .ci/run cuts"]
 fn a_cut_both_ways_is_timeout_on_both_sides_and_heals() {
     let (one, two) = two_machines();
     let mut left = ObservedNode::start(&one, &two, TIMEOUT, &EPHEMERAL);
@@ -157,7 +157,7 @@ fn a_cut_both_ways_is_timeout_on_both_sides_and_heals() {
 }
 
 #[test]
-#[ignore = "needs root, ip and nft"]
+#[ignore = "needs root, ip and nft: .ci/run cuts"]
 fn a_cut_one_way_is_timeout_where_no_answers_come_and_heals() {
     let (one, two) = two_machines();
     let mut left = ObservedNode::start(&one, &two, TIMEOUT, &EPHEMERAL);
@@ -174,7 +174,7 @@ fn a_cut_one_way_is_timeout_where_no_answers_come_and_heals() {
 }
 
 #[test]
-#[ignore = "needs root, ip and nft"]
+#[ignore = "needs root, ip and nft: .ci/run cuts"]
 fn a_short_cut_causes_no_timeout() {
     // TCP retransmits after 0.2, 0.6, 1.4 and 3 s, so data lost in a cut may only arrive after twice the cut's length.
     // That plus one interval is the shortest safe timeout.
@@ -209,7 +209,7 @@ fn a_short_cut_causes_no_timeout() {
 }
 
 #[test]
-#[ignore = "needs root, ip and nft"]
+#[ignore = "needs root, ip and nft: .ci/run cuts"]
 fn a_peer_that_died_while_unplugged_and_came_back_is_alive_on_a_new_connection() {
     let (one, two) = two_machines();
     let state = tempfile::tempdir().expect("a directory for the state");
@@ -234,7 +234,7 @@ fn a_peer_that_died_while_unplugged_and_came_back_is_alive_on_a_new_connection()
 }
 
 #[test]
-#[ignore = "needs root, ip and nft"]
+#[ignore = "needs root, ip and nft: .ci/run cuts"]
 fn resets_make_no_node_spin() {
     let (one, two) = two_machines();
     let mut left = ObservedNode::start(&one, &two, TIMEOUT, &EPHEMERAL);
@@ -278,7 +278,7 @@ fn resets_make_no_node_spin() {
 }
 
 #[test]
-#[ignore = "needs root, ip and nft"]
+#[ignore = "needs root, ip and nft: .ci/run cuts"]
 fn random_loss_makes_no_timeout_before_its_time() {
     // TCP doubles its delay with each retransmission: a packet that is lost five times in a row (one in 400 at this
     // rate) is only sent again after 6.2 s. So a genuine TIMEOUT may occur. Each poll checks that none is premature.

@@ -7,7 +7,7 @@ use crate::support::process::TestProcess;
 use crate::support::wait_until;
 
 #[test]
-#[ignore = "needs root and unshare"]
+#[ignore = "needs root and unshare: .ci/run root"]
 fn a_worker_that_is_process_1_reaps_what_its_jobs_leave_behind() {
     let mut unshare = std::process::Command::new("unshare");
     unshare.args(["--map-root-user", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]);

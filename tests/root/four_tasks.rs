@@ -25,7 +25,7 @@ impl ThreeMachines for Vec<NetnsMachine> {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn masters_on_three_machines_elect_and_redirect_among_four_task_peers() {
     let (_switch, machines) = machines(3);
     for seed in [2, 3] {
@@ -34,7 +34,7 @@ fn masters_on_three_machines_elect_and_redirect_among_four_task_peers() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn with_the_first_options_each_node_lists_only_the_other_and_says_why_both_lead() {
     let (_switch, machines) = machines(2);
     let accounts = [Account::new(), Account::new()];

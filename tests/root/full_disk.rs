@@ -33,7 +33,7 @@ impl Drop for Tmpfs {
 }
 
 #[test]
-#[ignore = "needs root, to mount a tmpfs"]
+#[ignore = "needs root, to mount a tmpfs: .ci/run root"]
 fn a_full_disk_refuses_with_retry_and_loses_nothing() {
     let small = Tmpfs::mount("size=1m");
     let data = small.0.path().to_str().unwrap().to_owned();
@@ -65,7 +65,7 @@ fn a_full_disk_refuses_with_retry_and_loses_nothing() {
 }
 
 #[test]
-#[ignore = "needs root, to mount a tmpfs"]
+#[ignore = "needs root, to mount a tmpfs: .ci/run root"]
 fn a_batch_with_files_waits_for_room_at_each_step_and_no_job_runs_twice() {
     let site = SecuredDir::new();
     // The file store keeps 128 MiB of the disk free.
@@ -100,7 +100,7 @@ fn a_batch_with_files_waits_for_room_at_each_step_and_no_job_runs_twice() {
 }
 
 #[test]
-#[ignore = "needs root, to mount a tmpfs"]
+#[ignore = "needs root, to mount a tmpfs: .ci/run root"]
 fn a_full_disk_evicts_only_displaced_results_and_then_the_client_says_that_jobs_wait() {
     let site = SecuredDir::new();
     // There is room for three outputs.
@@ -124,7 +124,7 @@ fn a_full_disk_evicts_only_displaced_results_and_then_the_client_says_that_jobs_
 }
 
 #[test]
-#[ignore = "needs root, to mount a tmpfs"]
+#[ignore = "needs root, to mount a tmpfs: .ci/run root"]
 fn a_worker_without_root_explains_noexec_and_removes_read_only_directories() {
     let site = SecuredDir::new();
     let disk = Tmpfs::mount("size=140m,noexec");

@@ -141,7 +141,7 @@ impl ClusterAccess for NetnsGroup {
 }
 
 #[test]
-#[ignore = "needs root, ip and nft"]
+#[ignore = "needs root, ip and nft: .ci/run histories"]
 fn what_is_agreed_on_is_linearizable_while_the_network_is_cut() {
     let (lasts, nodes) = size(25, 5);
     let seed = seed();

@@ -18,7 +18,7 @@ for n in $(seq 24); do tail -n +3 $n.out | cmp - $n.in; done
 for n in $(seq 24); do echo $(head -n 2 $n.out); done | sort -u"#;
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run labs"]
 fn five_lines_make_a_lab_with_a_desktop_behind_nat() {
     let [(_open_switch, open), (_hidden_switch, hidden)] = two_labs([2, 2]);
     hidden[1].route_with_nat(&hidden[0], &open[0]);

@@ -130,7 +130,7 @@ open("report.pdf", "w").write(f"{len(losses)} results, the worst {max(losses)}, 
 "#;
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run sweeps"]
 fn the_first_example_of_the_manual_runs_in_three_labs() {
     let labs = ThreeLabs::start_alone();
     labs.write("model.py", MODEL);
@@ -153,7 +153,7 @@ fn the_first_example_of_the_manual_runs_in_three_labs() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run sweeps"]
 fn a_sweep_of_500_points_runs_a_script_that_only_the_laptop_has() {
     let labs = ThreeLabs::start_alone();
     let laptop = labs.site.path("laptop");
@@ -172,7 +172,7 @@ fn a_sweep_of_500_points_runs_a_script_that_only_the_laptop_has() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run sweeps"]
 fn a_pipeline_continues_without_the_laptop_and_across_a_restart_of_its_master() {
     let mut labs = ThreeLabs::start();
     labs.write("numbers", &(1..=1200).map(|n| format!("{n}\n")).collect::<String>());
@@ -197,7 +197,7 @@ fn a_pipeline_continues_without_the_laptop_and_across_a_restart_of_its_master() 
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run sweeps"]
 fn jobs_of_four_slots_and_of_one_never_overbook_a_worker() {
     let labs = ThreeLabs::start();
     let note = |sign: char| format!("echo {sign}$1 >> \"$HALL/slots$LAB\"");

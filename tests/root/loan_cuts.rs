@@ -67,7 +67,7 @@ impl NetworkedLoan {
 }
 
 #[test]
-#[ignore = "needs root, ip and nft"]
+#[ignore = "needs root, ip and nft: .ci/run cuts"]
 fn a_cut_between_borrower_and_owner_that_is_longer_than_the_lease_ends_the_loan() {
     let mut loan = NetworkedLoan::lent(&[]);
     loan.cut(&[CutDirection::BorrowerOwner, CutDirection::OwnerBorrower]);
@@ -86,7 +86,7 @@ fn a_cut_between_borrower_and_owner_that_is_longer_than_the_lease_ends_the_loan(
 }
 
 #[test]
-#[ignore = "needs root, ip and nft"]
+#[ignore = "needs root, ip and nft: .ci/run cuts"]
 fn a_cut_between_borrower_and_owner_that_is_shorter_than_the_lease_has_no_effect() {
     // Data lost in a cut may take twice the cut's length to arrive. The lease and the timeout are longer than that.
     let mut loan = NetworkedLoan::lent(&["--lease", "6", "--timeout", "4"]);
@@ -104,7 +104,7 @@ fn a_cut_between_borrower_and_owner_that_is_shorter_than_the_lease_has_no_effect
 }
 
 #[test]
-#[ignore = "needs root, ip and nft"]
+#[ignore = "needs root, ip and nft: .ci/run cuts"]
 fn a_lender_whose_messages_do_not_reach_the_borrower_gets_its_worker_back() {
     let mut loan = NetworkedLoan::lent(&[]);
     // Renewals reach the lender but their answers are lost, so the lease expires at the borrower first.
@@ -118,7 +118,7 @@ fn a_lender_whose_messages_do_not_reach_the_borrower_gets_its_worker_back() {
 }
 
 #[test]
-#[ignore = "needs root, ip and nft"]
+#[ignore = "needs root, ip and nft: .ci/run cuts"]
 fn a_worker_that_is_cut_off_from_its_borrower_goes_home() {
     let mut loan = NetworkedLoan::lent(&[]);
     loan.cut(&[CutDirection::WorkerBorrower, CutDirection::BorrowerWorker]);
@@ -133,7 +133,7 @@ fn a_worker_that_is_cut_off_from_its_borrower_goes_home() {
 }
 
 #[test]
-#[ignore = "needs root, ip and nft"]
+#[ignore = "needs root, ip and nft: .ci/run cuts"]
 fn a_worker_that_does_not_hear_its_borrower_goes_home() {
     let mut loan = NetworkedLoan::lent(&[]);
     loan.cut(&[CutDirection::BorrowerWorker]);

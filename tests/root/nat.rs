@@ -98,7 +98,7 @@ impl<'a> NatLab<'a> {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn files_cross_one_port_in_both_directions() {
     let [(_open_switch, open), (_hidden_switch, hidden)] = two_labs([2, 3]);
     hidden[2].route_with_nat(&hidden[0], &open[0]);

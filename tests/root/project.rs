@@ -73,13 +73,13 @@ fn compare(prefix: &str, has_own_path: bool) {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn jobs_equal_the_terminal_at_the_projects_own_path() {
     compare("", true);
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn without_namespaces_jobs_equal_the_terminal_or_are_refused() {
     compare("export MUTIRAO_NO_OWN_PATH=1;", false);
 }

@@ -48,7 +48,7 @@ fn shown(terminal: &Terminal, pattern: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn the_four_sprints_run_on_two_machines_as_the_examples_say() {
     let (_switch, machines) = machines(2);
     let students = [0, 1].map(|side| StudentLaptop::after_the_readme(&machines[side], 61031 + side as u32));
@@ -90,7 +90,7 @@ fn the_four_sprints_run_on_two_machines_as_the_examples_say() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn only_a_node_with_the_first_options_answers_other_machines_and_only_its_peers() {
     let (_switch, machines) = machines(3);
     let [own, peer] = [0, 1].map(|side| StudentLaptop { machine: &machines[side], account: Account::new() });

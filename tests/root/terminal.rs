@@ -99,25 +99,25 @@ fn compare(mount: &str, is_shared: bool) {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn on_one_machine() {
     compare(":", true);
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn with_a_shared_directory() {
     compare("hostname other; mount --bind work work", true);
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn with_a_stale_copy() {
     compare("hostname other; mount --bind stale work/project", false);
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn without_a_shared_disk() {
     compare("hostname other; mount -t tmpfs none work", false);
 }

@@ -89,7 +89,7 @@ fn forward(ip: &str, sent: Arc<Mutex<Vec<Vec<u8>>>>) -> String {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn a_token_goes_to_another_machine_without_tls_only_when_the_user_says_so() {
     let lab = TwoMachines::start("");
     let token = lab.site.token("token", "--role admin");
@@ -124,7 +124,7 @@ fn a_token_goes_to_another_machine_without_tls_only_when_the_user_says_so() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn every_address_of_the_own_machine_gets_the_token_and_no_other_does() {
     let lab = TwoMachines::start("");
     lab.site.token("token", "--role client");
@@ -144,7 +144,7 @@ fn every_address_of_the_own_machine_gets_the_token_and_no_other_does() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn a_client_with_the_secret_works_without_tls_and_sends_nothing_that_can_be_used_again() {
     let lab = TwoMachines::start("");
     fs::write(lab.site.path("in"), "text").unwrap();
@@ -175,7 +175,7 @@ fn a_client_with_the_secret_works_without_tls_and_sends_nothing_that_can_be_used
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn a_master_that_the_client_learns_of_gets_a_proof_but_no_token_and_is_not_waited_for() {
     let lab = TwoMachines::start("");
     lab.site.token("token", "--role admin");
@@ -194,7 +194,7 @@ fn a_master_that_the_client_learns_of_gets_a_proof_but_no_token_and_is_not_waite
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn a_worker_forwards_a_request_to_another_machine_without_its_token() {
     let lab = TwoMachines::start("");
     lab.site.token("worker.token", "--role worker");
@@ -210,7 +210,7 @@ fn a_worker_forwards_a_request_to_another_machine_without_its_token() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn a_browser_on_another_machine_is_asked_for_a_token_without_tls_only_by_an_insecure_node() {
     for (options, expected) in [("", [true, false]), ("--insecure", [true, true])] {
         let lab = TwoMachines::start(options);
@@ -224,7 +224,7 @@ fn a_browser_on_another_machine_is_asked_for_a_token_without_tls_only_by_an_inse
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn a_credential_is_printed_only_into_a_file_that_can_be_made_private() {
     let (server, _laptop) = two_machines();
     server.within(|| {

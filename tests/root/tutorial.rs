@@ -51,7 +51,7 @@ fn steps(page: &str) -> Vec<TutorialStep> {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run labs"]
 fn the_tutorial_runs_as_printed() {
     let [(_open_switch, open), (_hidden_switch, hidden)] = two_labs([3, 2]);
     hidden[1].route_with_nat(&hidden[0], &open[0]);

@@ -34,14 +34,14 @@ impl Drop for ExfatCard {
 }
 
 #[test]
-#[ignore = "needs root, a loop device, exfatprogs and exfat-fuse"]
+#[ignore = "needs root, a loop device, exfatprogs and exfat-fuse: .ci/run root"]
 fn random_runs_on_a_disk_that_ignores_case_equal_a_loop_and_can_be_undone() {
     let card = ExfatCard::mount();
     file_histories::check(&card.dir.path().join("card"), 11..=15);
 }
 
 #[test]
-#[ignore = "needs root, a loop device, exfatprogs and exfat-fuse"]
+#[ignore = "needs root, a loop device, exfatprogs and exfat-fuse: .ci/run root"]
 fn names_that_differ_only_in_case_lose_no_file() {
     let card = ExfatCard::mount();
     let master = TestMaster::start(&[]);
@@ -56,7 +56,7 @@ fn names_that_differ_only_in_case_lose_no_file() {
 }
 
 #[test]
-#[ignore = "needs root, to mount a tmpfs"]
+#[ignore = "needs root, to mount a tmpfs: .ci/run root"]
 fn a_full_disk_costs_old_outputs_but_no_file_of_the_user() {
     let disk = Tmpfs::mount("size=4m");
     let master = TestMaster::start(&[]);

@@ -172,7 +172,7 @@ impl LongLivedCluster {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn a_cluster_loses_no_job_and_repeats_no_attempt_number_through_a_year_of_events() {
     let mut cluster = LongLivedCluster::new();
 
@@ -242,7 +242,7 @@ fn a_cluster_loses_no_job_and_repeats_no_attempt_number_through_a_year_of_events
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root: .ci/run root"]
 fn a_job_in_a_lab_starts_once_through_an_outage_a_reboot_of_its_master_new_options_and_an_upgrade() {
     let (_switch, machines) = machines(2);
     let accounts = [Account::unprivileged("head", 61011), Account::unprivileged("desk", 61012)];

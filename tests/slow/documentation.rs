@@ -376,7 +376,7 @@ fn run_page(page: &Path) -> usize {
 }
 
 #[test]
-#[ignore = "needs nc and python3"]
+#[ignore = "needs nc and python3: .ci/run slow"]
 fn every_command_runs_as_written() {
     if let Some(page) = std::env::var_os("MUTIRAO_PAGE") {
         return assert!(run_page(Path::new(&page)) > 0, "the page has no command that is run");
@@ -387,7 +387,7 @@ fn every_command_runs_as_written() {
 }
 
 #[test]
-#[ignore = "needs nc and python3"]
+#[ignore = "needs nc and python3: .ci/run slow"]
 fn the_readme_the_examples_and_the_lessons_run_in_order_in_one_home() {
     assert_eq!(pages_in(Path::new(LESSONS)).len(), COURSE.len(), "a lesson is missing in COURSE");
     let mut files = vec![PathBuf::from("README.md"), PathBuf::from("run_examples.txt")];

@@ -72,7 +72,7 @@ fn fifty_kills_lose_nothing() {
 }
 
 #[test]
-#[ignore = "takes minutes: cargo test --test slow -- --ignored a_thousand"]
+#[ignore = "takes minutes: .ci/run thousand-kills"]
 fn a_thousand_kills_lose_nothing() {
     survive(1000, 2);
 }

@@ -44,7 +44,7 @@ impl TrainingLab {
 }
 
 #[test]
-#[ignore = "needs Python"]
+#[ignore = "needs Python: .ci/run slow"]
 fn a_training_that_is_recalled_three_times_has_the_same_result_and_repeats_few_steps() {
     let owners = ["north", "south"].map(|name| TrainingLab::start(SecuredDir::new(), &format!("--name {name}")));
     let home =

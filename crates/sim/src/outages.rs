@@ -246,7 +246,7 @@ fn check_job_survives(
 }
 
 #[test]
-#[ignore = "takes minutes without optimisation"]
+#[ignore = "takes minutes without optimisation: .ci/run models"]
 fn a_job_that_has_run_for_an_hour_outlasts_ten_minutes_of_any_outage() {
     for (topology, seed) in TOPOLOGIES.into_iter().zip(0..) {
         check_job_survives(topology, GracePolicy::Growing, MINUTE * 10, seed).unwrap();
@@ -254,14 +254,14 @@ fn a_job_that_has_run_for_an_hour_outlasts_ten_minutes_of_any_outage() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn only_a_lab_keeps_a_job_through_outages_of_a_sixth_of_its_age() {
     check_job_survives(LabTopology::OneMaster, GracePolicy::Growing, SECOND * 20, 0).unwrap();
     check_job_survives(LabTopology::OneMaster, GracePolicy::Strict, SECOND * 20, 0).unwrap_err();
 }
 
 #[test]
-#[ignore = "takes minutes without optimisation"]
+#[ignore = "takes minutes without optimisation: .ci/run models"]
 fn a_young_job_continues_after_any_short_outage() {
     for topology in TOPOLOGIES {
         for outage in OutageLab::new(topology, GracePolicy::Growing, 0).outages() {
@@ -275,7 +275,7 @@ fn a_young_job_continues_after_any_short_outage() {
 }
 
 #[test]
-#[ignore = "takes long without optimisation"]
+#[ignore = "takes long without optimisation: .ci/run models"]
 fn a_young_job_is_repeated_at_once_and_its_replacement_stops_when_it_is_back() {
     for topology in TOPOLOGIES {
         let mut lab = OutageLab::new(topology, GracePolicy::Growing, 2);
@@ -299,7 +299,7 @@ fn a_machine_that_has_slept_does_not_stop_a_replacement_that_is_far_ahead() {
 }
 
 #[test]
-#[ignore = "takes minutes without optimisation"]
+#[ignore = "takes minutes without optimisation: .ci/run models"]
 fn an_old_job_starts_again_when_its_worker_is_back_without_it_or_stays_away() {
     for topology in TOPOLOGIES {
         for (hits_masters, stays_away) in [(false, false), (true, false), (false, true)] {

@@ -115,7 +115,7 @@ mod tests {
     use crate::{Kind, Planted};
 
     #[test]
-    #[ignore = "slow without optimisation"]
+    #[ignore = "slow without optimisation: .ci/run models"]
     fn sweeps_keep_the_invariants_with_and_without_faults() {
         let seeds = std::env::var("MUTIRAO_SWEEPS").map_or(10, |count| count.parse().unwrap());
         let mut coverage = Coverage::default();
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "slow without optimisation"]
+    #[ignore = "slow without optimisation: .ci/run models"]
     fn distant_slots_stay_busy() {
         for is_lent in [false, true] {
             let [before, now] = [false, true].map(|sends_ahead| busy_share(&[30; 1000], is_lent, sends_ahead));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "slow without optimisation"]
+    #[ignore = "slow without optimisation: .ci/run models"]
     fn a_few_long_jobs_do_not_delay_a_batch() {
         for first in [0, 25, 49] {
             let millis = Vec::from_iter((0..400).map(|nth| if nth % 50 == first { 5000 } else { 50 }));

@@ -113,7 +113,7 @@ fn without_an_injected_fault_the_small_worlds_keep_all_invariants() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn a_master_that_is_cut_off_from_the_majority_starts_no_job_with_copies() {
     for seed in 0..2 {
         let world = World::new(super::replication::partition_plan(seed));
@@ -122,7 +122,7 @@ fn a_master_that_is_cut_off_from_the_majority_starts_no_job_with_copies() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn a_cut_off_master_that_knows_of_no_majority_is_noticed() {
     assert_violation("cut off from the majority", |seed| {
         let mut plan = super::replication::partition_plan(seed);
@@ -133,14 +133,14 @@ fn a_cut_off_master_that_knows_of_no_majority_is_noticed() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn a_second_group_of_masters_that_take_each_other_for_non_voters_is_noticed() {
     let tamper = |line: &str| line.replace("FOUNDER", "X").replace("SEES", "Y").replace("GROUP_ID", "Z");
     assert_violation("groups were founded", |seed| Plan { tamper: Some(tamper), ..super::agreement::faultless(seed) });
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn three_masters_found_one_group_whatever_minimal_peers_do() {
     for seed in 0..100 {
         let world = World::new(super::agreement::faultless(seed));
@@ -210,7 +210,7 @@ fn a_watcher_that_misses_changes_is_noticed() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn a_restart_that_ends_the_drain_of_a_worker_is_noticed() {
     assert_violation("to the drained worker", |seed| Plan { forgets_values: true, ..farm(seed) });
 }
@@ -243,7 +243,7 @@ fn a_preemption_that_costs_an_attempt_is_noticed() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn a_local_job_on_a_borrowed_slot_is_noticed() {
     let tamper = |line: &str| line.replace("\"LOCAL\":true", "\"LOCAL\":false");
     assert_violation("the local job", |seed| Plan { tamper: Some(tamper), ..labs(seed) });
@@ -273,7 +273,7 @@ fn labs_with_needs(seed: u64) -> Plan {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn large_jobs_finish_despite_a_stream_of_small_ones() {
     // With `local` at 100 %, the large jobs cannot borrow slots elsewhere, so they have to compete with the small jobs.
     for (seed, local) in [(0, 0), (1, 100), (2, 100)] {
@@ -291,7 +291,7 @@ fn a_worker_that_is_overbooked_is_noticed() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn a_starved_job_is_noticed() {
     let enlarge = |line: &str| line.replace("licence=1\"],\"PARAMS", "licence=2\"],\"PARAMS");
     let recovery = Duration::from_secs(60);

@@ -672,31 +672,31 @@ fn check(model: WorkerModel) {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn invariants_hold_under_two_disconnects() {
     check(WorkerModel { disconnects: 2, failovers: 0, stops: 0, refreshes: 0, link_timeouts: 0 });
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn invariants_hold_under_a_disconnect_and_a_failover() {
     check(WorkerModel { disconnects: 1, failovers: 1, stops: 0, refreshes: 0, link_timeouts: 0 });
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn invariants_hold_when_the_first_master_takes_the_worker_back() {
     check(WorkerModel { disconnects: 0, failovers: 2, stops: 0, refreshes: 2, link_timeouts: 0 });
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn invariants_hold_under_a_disconnect_a_failover_a_refresh_and_a_stop() {
     check(WorkerModel { disconnects: 1, failovers: 1, stops: 1, refreshes: 1, link_timeouts: 0 });
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn invariants_hold_when_the_worker_abandons_working_links() {
     check(WorkerModel { disconnects: 1, failovers: 0, stops: 0, refreshes: 1, link_timeouts: 2 });
 }

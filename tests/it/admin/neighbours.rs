@@ -201,7 +201,7 @@ fn commands_run_only_where_they_are_named_and_get_their_files() {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn a_revocation_ends_the_loans_and_a_new_token_needs_no_restart() {
     let alpha = NeighbourCluster::alpha(SECRET);
     let beta = alpha.invite("", "", "");

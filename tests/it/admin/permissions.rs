@@ -172,7 +172,7 @@ impl MatrixClient<'_> {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn each_credential_allows_the_same_over_every_transport() {
     let keys = TestSecret::new();
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();

@@ -134,7 +134,7 @@ fn the_library_uses_tokens_over_tls() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "needs openssl: .ci/run ignored"]
 fn certificates_from_openssl_work_or_the_refusal_says_what_to_change() {
     let site = SecuredDir::new();
     let shell = |lines: &str| succeeds(Command::new("sh").args(["-ec", lines]).current_dir(site.path("")));
@@ -170,7 +170,7 @@ fn certificates_from_openssl_work_or_the_refusal_says_what_to_change() {
 }
 
 #[test]
-#[ignore = "needs curl, ncat, openssl and python3"]
+#[ignore = "needs curl, ncat, openssl and python3: .ci/run other-programs"]
 fn other_programs_verify_the_certificates_and_get_answers() {
     let site = SecuredDir::new();
     let node = site.node(&mutual("localhost"));

@@ -38,7 +38,7 @@ fn only_nodes_with_the_secret_join_and_the_others_are_told_why() {
 
 #[test]
 #[cfg(unix)]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn a_worker_with_a_token_is_lent_runs_commands_and_is_thrown_out_when_it_is_revoked() {
     let keys = TestSecret::new();
     let owner = keys.master(&[&EXPIRING[..], &["--keep", "0"]].concat());
@@ -178,7 +178,7 @@ fn a_browser_is_asked_for_the_token_as_a_password() {
 }
 
 #[test]
-#[ignore = "needs PyJWT"]
+#[ignore = "needs PyJWT: .ci/run other-programs"]
 fn pyjwt_reads_our_tokens_and_we_read_its_own() {
     let keys = TestSecret::new();
     let script = "import jwt, sys, time

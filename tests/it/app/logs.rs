@@ -34,7 +34,7 @@ fn history(master: &NodeProcess, state: &str) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn every_line_of_a_flood_is_shown_or_counted_and_a_quiet_app_loses_none() {
     let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &EXEC);

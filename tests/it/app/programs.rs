@@ -59,7 +59,7 @@ fn a_fixed_port_is_used_but_an_unrelated_server_on_it_is_not() {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn a_worker_that_stops_waits_for_a_slow_program_behind_a_script() {
     let site = SecuredDir::new();
     let master = TestMaster::start(&[]);
@@ -109,7 +109,7 @@ fn a_program_that_cannot_run_is_told_why() {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn inputs_are_versioned_by_their_content_and_freed_after_their_last_use() {
     let site = SecuredDir::new();
     let master = TestMaster::start(&[]);

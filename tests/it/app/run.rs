@@ -65,7 +65,7 @@ fn sleeper(nth: u32) -> (String, String) {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn updates_lose_no_request_through_the_proxy() {
     let master = TestMaster::start(&[]);
     let _workers = ["a", "b"].map(|name| worker(&master, name, &EXEC));
@@ -124,7 +124,7 @@ fn updates_lose_no_request_through_the_proxy() {
 
 /// `MUTIRAO_APP_KILLS` sets the number of kills.
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn killed_instances_and_those_of_killed_workers_are_replaced_and_never_doubled() {
     let kills = std::env::var("MUTIRAO_APP_KILLS").map_or(4, |count| count.parse().unwrap());
     let master = TestMaster::start(&EXPIRING);
@@ -177,7 +177,7 @@ fn killed_instances_and_those_of_killed_workers_are_replaced_and_never_doubled()
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn masters_restart_nothing_and_workers_hand_over() {
     // Use short timeouts, because the app only converges once the killed master has timed out.
     let mut masters = MasterGroup::started(3, &QUICK);
@@ -303,7 +303,7 @@ fn an_instance_that_keeps_running_ends_when_its_master_comes_back_without_the_ap
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn an_instance_waits_for_the_gpu_of_a_job_and_then_keeps_it_from_jobs() {
     let master = TestMaster::start(&[]);
     let site = SecuredDir::new();

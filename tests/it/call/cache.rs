@@ -268,7 +268,7 @@ fn results_of_a_program_last_until_a_broadcast_or_a_reload_and_it_gets_no_secret
 }
 
 #[test]
-#[ignore = "needs redis-server"]
+#[ignore = "needs redis-server: .ci/run other-programs"]
 fn nodes_share_results_and_invalidations_through_redis() {
     let server = RedisServer::start();
     let [one, other] = [(); 2].map(|()| CachingExecutor::start(Some(&server)));
@@ -287,7 +287,7 @@ fn nodes_share_results_and_invalidations_through_redis() {
 }
 
 #[test]
-#[ignore = "needs redis-server"]
+#[ignore = "needs redis-server: .ci/run other-programs"]
 fn a_result_from_redis_keeps_its_expiry() {
     let server = RedisServer::start();
     let [one, other] = [(); 2].map(|()| CachingExecutor::start(Some(&server)));
@@ -303,7 +303,7 @@ fn a_result_from_redis_keeps_its_expiry() {
 }
 
 #[test]
-#[ignore = "needs redis-server"]
+#[ignore = "needs redis-server: .ci/run other-programs"]
 fn an_invalidation_while_redis_is_frozen_holds_even_if_the_node_restarts() {
     let server = RedisServer::start();
     let [mut node, other] = [(); 2].map(|()| CachingExecutor::start(Some(&server)));
@@ -331,7 +331,7 @@ fn an_invalidation_while_redis_is_frozen_holds_even_if_the_node_restarts() {
 }
 
 #[test]
-#[ignore = "needs redis-server"]
+#[ignore = "needs redis-server: .ci/run other-programs"]
 fn a_killed_redis_does_not_bring_back_the_results_in_its_snapshot() {
     let mut server = RedisServer::start();
     let [one, other] = [(); 2].map(|()| CachingExecutor::start(Some(&server)));
@@ -362,7 +362,7 @@ fn over_tls(site: &SecuredDir, port: u16) -> Redis {
 }
 
 #[test]
-#[ignore = "needs redis-server"]
+#[ignore = "needs redis-server: .ci/run other-programs"]
 fn redis_is_used_over_tls_only_if_its_certificate_is_trusted() {
     let site = SecuredDir::new();
     let port = free_port();
@@ -416,7 +416,7 @@ fn redis_cluster(site: Option<&SecuredDir>) -> ([RedisServer; 3], Redis) {
 }
 
 #[test]
-#[ignore = "needs redis-server 7"]
+#[ignore = "needs redis-server 7: .ci/run other-programs"]
 fn a_redis_cluster_spreads_the_results_and_invalidates_all_of_them() {
     for site in [None, Some(SecuredDir::new())] {
         let (servers, redis) = redis_cluster(site.as_ref());
@@ -429,7 +429,7 @@ fn a_redis_cluster_spreads_the_results_and_invalidates_all_of_them() {
 }
 
 #[test]
-#[ignore = "needs redis-server 7"]
+#[ignore = "needs redis-server 7: .ci/run other-programs"]
 fn the_cache_follows_a_failover_of_the_redis_server_in_its_url_and_drops_what_the_replica_has() {
     let (mut servers, redis) = redis_cluster(None);
     let [one, other] = [(); 2].map(|()| CachingExecutor::with(Some(redis.clone())));

@@ -179,7 +179,7 @@ mutirao.serve()
 "#;
 
     #[test]
-    #[ignore = "needs python3"]
+    #[ignore = "needs python3: .ci/run ignored"]
     fn a_python_service_needs_no_installed_module_and_may_print_raise_and_recurse() {
         let (master, _worker) = farm("python3", "main.py", PYTHON, &["factorial", "many", "divide", "impatient"]);
         assert_eq!(call(&master, "factorial", json!(10))["RESULT"], 3_628_800);

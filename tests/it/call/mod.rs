@@ -256,7 +256,7 @@ fn the_example_in_shell_works() {
 
 #[cfg(unix)]
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn the_example_in_python_works() {
     let harness = examples();
     let text = json!({"text": "one two\ntwo é", "n": 2});
@@ -268,7 +268,7 @@ fn the_example_in_python_works() {
 
 #[cfg(unix)]
 #[test]
-#[ignore = "needs Node.js"]
+#[ignore = "needs Node.js: .ci/run ignored"]
 fn the_example_in_javascript_works() {
     let harness = examples();
     assert_eq!(harness.ok("slug.run", json!({"text": "Olá, Mutirão!"})), json!({"slug": "ola-mutirao"}));

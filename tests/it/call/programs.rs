@@ -399,7 +399,7 @@ fn the_tree_of_a_program_ends_with_it() {
 
 #[test]
 #[cfg(target_os = "linux")]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn memory_has_a_limit() {
     let hungry = "import json, sys\nfor line in sys.stdin:\n    r = json.loads(line)\n    n = len(bytearray(r['PARAMS'] << 20))\n    \
                   print(json.dumps({'ID': r['ID'], 'RESULT': n}), flush=True)\n";

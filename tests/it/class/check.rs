@@ -100,7 +100,7 @@ fn check_mistake((file, line): &(String, String)) -> Result<(), String> {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn each_mistake_is_found_and_no_dialect_fails() {
     let mut trials = Vec::new();
     for path in fs::read_dir(format!("{ROOT}/tests/fixtures/mistakes")).unwrap().map(|entry| entry.unwrap().path()) {
@@ -131,7 +131,7 @@ fn loaded_master(args: &str) -> NodeProcess {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn our_master_and_worker_pass_in_each_generation() {
     let mut trials = vec![("seed", "master"), ("seed", "peer"), ("seed", "worker"), ("2026-1", "peer S3-CT03 S3-CT09")];
     // Split the cases across runs. In a single run, they would have to wait out the master's backoff between requests
@@ -209,7 +209,7 @@ fn other_cases_run_and_are_reported_while_the_supervisor_waits() {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn a_lost_task_counts_as_found_when_the_worker_of_another_case_gets_it() {
     let node = loaded_master("");
     let output = check(&format!("{} R-SILENCE R-LOST-TASK S3-CT06 --timeout 8 --wait 45 --format json", node.port));
@@ -445,7 +445,7 @@ fn each_report_format_escapes_program_output() {
 }
 
 #[test]
-#[ignore = "needs nc"]
+#[ignore = "needs nc: .ci/run ignored"]
 fn netcat_lines_get_the_same_answers() {
     try_all(&["R-SPLIT", "R-JOINED", "R-LONG", "R-EXTRA", "S3-CT03", "S2-CT04"], |id| {
         let node = loaded_master("");
@@ -461,7 +461,7 @@ fn netcat_lines_get_the_same_answers() {
 }
 
 #[test]
-#[ignore = "needs python3 and nc"]
+#[ignore = "needs python3 and nc: .ci/run ignored"]
 fn a_netcat_line_plays_the_master_of_a_worker() {
     try_all(&[("base", true), ("worker_reads_once", false)], |(name, works)| {
         let ports = [(); 4].map(|()| free_port().to_string());

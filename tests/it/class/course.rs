@@ -91,7 +91,7 @@ fn passes(program: &str, differences: &[&str]) {
 }
 
 #[test]
-#[ignore = "slow: runs every case of the checker"]
+#[ignore = "runs every case of the checker: .ci/run ignored"]
 fn our_master_and_worker_pass() {
     passes("node", &[]);
 }
@@ -102,14 +102,14 @@ fn our_worker_needs_no_manifest() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn a_strict_master_and_worker_pass() {
     // The program gets `ct-hasty` because it runs at ten times its normal speed.
     passes("team", &["CT_07 differs ct-hasty", "R-SPELLING differs ct-spelling"]);
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn loans_are_not_reached_if_the_master_does_not_know_the_checker() {
     let (findings, shown) = check("team", "CT_05 CT_08", "grupo_07.json");
     assert_eq!(findings, ["CT_08-LEND not_reached ct-stranger", "CT_08-BORROW not_reached ct-stranger"]);
@@ -117,7 +117,7 @@ fn loans_are_not_reached_if_the_master_does_not_know_the_checker() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn each_injected_mistake_is_named() {
     let mistakes = [
         ("askers_load", "CT_08-LEND", "failed ct-askers-load"),
@@ -148,7 +148,7 @@ fn each_injected_mistake_is_named() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn a_mistake_in_a_shared_loan_fails_only_its_own_case() {
     let mistakes = [
         ("epoch_twice", "CT_11-LEND CT_13", "CT_13 failed ct-epoch"),

@@ -269,7 +269,7 @@ fn judge(habits: &TeamHabits, is_worker: bool, report: &Value) -> Vec<(&'static 
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn generated_programs_get_the_right_verdicts() {
     let setting = |name| std::env::var(name).ok().map(|number| number.parse::<u64>().unwrap());
     let asked = setting("MUTIRAO_PARTNERS");

@@ -23,7 +23,7 @@ fn example_on(port: u16, name: &str, argument: &str) -> TestProcess {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn the_peer_passes_the_checker_and_is_alive_until_it_ends() {
     let mut peer = example("peer.py", "7");
     let output = command(["check", &peer.address(), "--timeout=20", "--format=json"]).output().unwrap();
@@ -39,7 +39,7 @@ fn the_peer_passes_the_checker_and_is_alive_until_it_ends() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn a_saturated_master_reads_the_load_of_the_peer_and_redirects_to_it() {
     let peer = example("peer.py", "1");
     let address = peer.address();
@@ -53,7 +53,7 @@ fn a_saturated_master_reads_the_load_of_the_peer_and_redirects_to_it() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn the_voter_is_admitted_elected_and_needed_for_a_majority() {
     let mut masters = MasterGroup::started(2, &["--expect", "2", "--election", "1"]);
     let mut voter = example("voter.py", &masters.node(0).port.to_string());
@@ -85,7 +85,7 @@ fn the_voter_is_admitted_elected_and_needed_for_a_majority() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn a_restarted_voter_says_why_it_is_not_admitted_and_joins_after_a_recovery() {
     let mut masters = MasterGroup::started(2, &["--expect", "2", "--election", "1"]);
     let port = free_port();

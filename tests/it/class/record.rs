@@ -148,7 +148,7 @@ fn starter(name: &str, args: &[&str]) -> Command {
 }
 
 #[test]
-#[ignore = "needs python3 and Node.js"]
+#[ignore = "needs python3 and Node.js: .ci/run ignored"]
 fn the_starters_work_with_each_other_and_with_a_node() {
     let python = listening(&mut starter("master.py", &["0", "0"]));
     let node = NodeProcess::start(&[]);
@@ -177,7 +177,7 @@ fn the_starters_work_with_each_other_and_with_a_node() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn the_starters_pass_sprints_1_and_2() {
     let master = listening(&mut starter("master.py", &["0"]));
     let checker = format!("127.0.0.1:{}", free_port());

@@ -71,7 +71,7 @@ fn files_that_are_fetched_early_or_late_stay_private() {
 }
 
 #[test]
-#[ignore = "needs setfacl and a disk with ACLs"]
+#[ignore = "needs setfacl and a disk with ACLs: .ci/run ignored"]
 fn an_access_control_list_stays_on_a_replaced_file_and_never_turns_into_access_for_the_group() {
     let ana = lab_with_umask("022");
     let list = ana.ok("umask 022; echo 1 > out; chmod 600 out; setfacl -m u:4321:r out; getfacl -c out");

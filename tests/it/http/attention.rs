@@ -20,7 +20,7 @@ fn attention_item(master: &TestMaster, text: &str) -> Option<Value> {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn failing_work_is_named_and_the_commands_of_the_remedies_work() {
     let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec", "--slots", "2"]);
@@ -57,7 +57,7 @@ fn failing_work_is_named_and_the_commands_of_the_remedies_work() {
 }
 
 #[test]
-#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+#[ignore = "needs chromium, chromedriver, and axe.min.js at AXE_CORE: .ci/run other-programs"]
 fn the_page_keeps_a_lost_worker_tells_of_a_lost_majority_and_offers_a_living_master() {
     let browser = Browser::start();
     let mut masters = MasterGroup::started(3, &["--interval", "0.3", "--timeout", "3"]);
@@ -88,7 +88,7 @@ fn the_page_keeps_a_lost_worker_tells_of_a_lost_majority_and_offers_a_living_mas
 }
 
 #[test]
-#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+#[ignore = "needs chromium, chromedriver, and axe.min.js at AXE_CORE: .ci/run other-programs"]
 fn the_page_of_the_api_lists_each_task_once_and_links_back() {
     let browser = Browser::start();
     let master = TestMaster::start(&[]);

@@ -75,7 +75,7 @@ fn all_assets_are_served_and_the_dashboard_has_less_than_250_kb() {
 }
 
 #[test]
-#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+#[ignore = "needs chromium, chromedriver, and axe.min.js at AXE_CORE: .ci/run other-programs"]
 fn lent_slots_and_the_account_are_shown_and_the_worker_stays_in_its_farm() {
     let browser = Browser::start();
     let owner = TestMaster::start(&["--name", "owner"]);
@@ -103,7 +103,7 @@ fn lent_slots_and_the_account_are_shown_and_the_worker_stays_in_its_farm() {
 }
 
 #[test]
-#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+#[ignore = "needs chromium, chromedriver, and axe.min.js at AXE_CORE: .ci/run other-programs"]
 fn a_cluster_lends_changes_its_leader_and_loses_masters() {
     let browser = Browser::start();
     let options = "--interval 0.3 --timeout 3 --capacity 5 --hold 0.2 --cooldown 600 --cpu-threshold 0 --keep 0";
@@ -179,7 +179,7 @@ fn a_cluster_lends_changes_its_leader_and_loses_masters() {
 }
 
 #[test]
-#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+#[ignore = "needs chromium, chromedriver, and axe.min.js at AXE_CORE: .ci/run other-programs"]
 fn jobs_show_results_and_reasons_as_text_and_need_the_right_token() {
     let browser = Browser::start();
     let master = TestMaster::start(&["--name", HOSTILE]);
@@ -236,7 +236,7 @@ fn jobs_show_results_and_reasons_as_text_and_need_the_right_token() {
 }
 
 #[test]
-#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+#[ignore = "needs chromium, chromedriver, and axe.min.js at AXE_CORE: .ci/run other-programs"]
 fn eight_tabs_share_a_stream_and_notice_silence() {
     let browser = Browser::start();
     let master = TestMaster::start(&[]);
@@ -277,7 +277,7 @@ fn eight_tabs_share_a_stream_and_notice_silence() {
 }
 
 #[test]
-#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+#[ignore = "needs chromium, chromedriver, and axe.min.js at AXE_CORE: .ci/run other-programs"]
 fn a_node_links_to_its_proxy_whose_page_drains_and_resumes() {
     let browser = Browser::start();
     let node = NodeProcess::start(&[]);

@@ -53,7 +53,7 @@ fn another_master_lists_the_attempts_of_a_batch_also_after_its_restart() {
 }
 
 #[test]
-#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+#[ignore = "needs chromium, chromedriver, and axe.min.js at AXE_CORE: .ci/run other-programs"]
 fn the_timeline_shows_a_loan_its_recall_a_failure_and_a_lost_master() {
     let browser = Browser::start();
     let owner =
@@ -99,7 +99,7 @@ fn the_timeline_shows_a_loan_its_recall_a_failure_and_a_lost_master() {
 }
 
 #[test]
-#[ignore = "needs chromium and chromedriver"]
+#[ignore = "needs chromium and chromedriver: .ci/run other-programs"]
 fn a_client_of_a_protected_master_gets_the_timeline() {
     let browser = Browser::start();
     let keys = TestSecret::new();
@@ -113,7 +113,7 @@ fn a_client_of_a_protected_master_gets_the_timeline() {
 }
 
 #[test]
-#[ignore = "needs chromium and chromedriver"]
+#[ignore = "needs chromium and chromedriver: .ci/run other-programs"]
 fn bars_fill_the_slots_of_their_worker_in_whatever_order_they_arrive() {
     let browser = Browser::start();
     let master = TestMaster::start(&[]);

@@ -30,7 +30,7 @@ fn submit_in_batch(master: &TestMaster, batch: &str, script: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+#[ignore = "needs chromium, chromedriver, and axe.min.js at AXE_CORE: .ci/run other-programs"]
 fn the_batches_of_another_master_are_shown_retried_paused_and_cancelled() {
     let browser = Browser::start();
     let near = TestMaster::start(&["--name", "near"]);
@@ -94,7 +94,7 @@ fn the_batches_of_another_master_are_shown_retried_paused_and_cancelled() {
 }
 
 #[test]
-#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+#[ignore = "needs chromium, chromedriver, and axe.min.js at AXE_CORE: .ci/run other-programs"]
 fn apps_schedules_locks_and_values_are_shown_as_text_and_changed() {
     let browser = Browser::start();
     let master = TestMaster::start(&[]);
@@ -160,7 +160,7 @@ fn apps_schedules_locks_and_values_are_shown_as_text_and_changed() {
 }
 
 #[test]
-#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+#[ignore = "needs chromium, chromedriver, and axe.min.js at AXE_CORE: .ci/run other-programs"]
 fn a_token_with_few_rights_gets_reasons_and_can_be_replaced() {
     let browser = Browser::start();
     let keys = TestSecret::new();
@@ -193,7 +193,7 @@ fn a_token_with_few_rights_gets_reasons_and_can_be_replaced() {
 }
 
 #[test]
-#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+#[ignore = "needs chromium, chromedriver, and axe.min.js at AXE_CORE: .ci/run other-programs"]
 fn the_output_of_a_running_job_grows() {
     let browser = Browser::start();
     let pair = crate::support::slots::MasterPair::start(1, &[]);
@@ -207,7 +207,7 @@ fn the_output_of_a_running_job_grows() {
 }
 
 #[test]
-#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+#[ignore = "needs chromium, chromedriver, and axe.min.js at AXE_CORE: .ci/run other-programs"]
 fn the_results_of_a_batch_are_plotted_sorted_and_downloaded_as_the_command_prints_them() {
     let browser = Browser::start();
     let fixture = crate::batch::CliFixture::new(&[]);

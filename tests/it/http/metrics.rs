@@ -132,7 +132,7 @@ fn a_loan_an_election_and_a_lost_quorum_show() {
 }
 
 #[test]
-#[ignore = "needs prometheus, promtool and curl"]
+#[ignore = "needs prometheus, promtool and curl: .ci/run other-programs"]
 fn prometheus_scrapes_a_group_fires_an_alert_and_fills_every_panel() {
     let masters = MasterGroup::started(3, &QUICK);
     trigger_all_metrics(masters.node(0));

@@ -147,7 +147,7 @@ fn a_caller_authorised_only_by_address_is_sent_to_the_master() {
 }
 
 #[test]
-#[ignore = "needs curl"]
+#[ignore = "needs curl: .ci/run ignored"]
 fn a_worker_shows_its_certificate_only_for_callers_that_have_one() {
     let site = SecuredDir::new();
     let own = "--tls-ca certs/ca.pem --tls-cert certs/localhost.pem --tls-key certs/localhost.key";

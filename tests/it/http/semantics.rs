@@ -73,7 +73,7 @@ fn a_client_that_expects_it_is_told_to_continue() {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn a_head_that_never_ends_gets_408() {
     let node = NodeProcess::start(&[]);
     assert!(send(node.port, "GET /health HTTP/1.1\r\nHo").rest().starts_with("HTTP/1.1 408 "));
@@ -147,7 +147,7 @@ fn path_traversal_and_header_injection_fail() {
 }
 
 #[test]
-#[ignore = "needs PyYAML, and DESYNC_CASES: the path of tests/ambiguous.yaml of the crate http_desync_guardian"]
+#[ignore = "needs PyYAML, and ambiguous.yaml of http_desync_guardian at DESYNC_CASES: .ci/run other-programs"]
 fn every_ambiguous_request_of_desync_guardian_gets_400() {
     let script = "import json, os, yaml; print(json.dumps(yaml.safe_load(open(os.environ['DESYNC_CASES'], 'rb'))))";
     let cases: Vec<serde_json::Value> = serde_json::from_str(&crate::support::web::python(script, &[])).unwrap();

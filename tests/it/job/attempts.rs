@@ -24,7 +24,7 @@ fn a_job_sees_a_new_attempt_after_its_master_and_its_worker_were_killed() {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn only_the_job_whose_worker_goes_down_while_it_runs_alone_is_buried() {
     for is_borrowed in [false, true] {
         let mut pair = MasterPair::start(2, &EXPIRING);

@@ -57,7 +57,7 @@ fn a_job_is_done_by_a_worker_and_its_result_is_kept() {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn the_default_log_shows_changes_but_not_individual_jobs() {
     let master =
         TestMaster::start(&[&EXPIRING[..], &["--interval", "0.2", "--log-level", "info", "--output", "none"]].concat());
@@ -280,7 +280,7 @@ fn what_shell_run_prints_arrives_complete_and_unchanged() {
 }
 
 #[test]
-#[ignore = "slow: passes on 15 MB"]
+#[ignore = "passes on 15 MB: .ci/run ignored"]
 fn a_slow_output_reader_applies_backpressure_to_the_job() {
     const LINES: usize = 150_000;
     let master = TestMaster::start(&[]);
@@ -455,7 +455,7 @@ fn a_program_with_a_service_of_its_own_is_a_worker() {
 }
 
 #[test]
-#[ignore = "needs python3 and Node.js"]
+#[ignore = "needs python3 and Node.js: .ci/run ignored"]
 fn programs_in_any_language_are_services() {
     let master = TestMaster::start(&[]);
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/services");
@@ -543,7 +543,7 @@ fn a_node_with_high_cpu_load_redirects_calls_to_an_idle_peer_but_serves_at_three
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn a_saturated_node_without_help_redirects_submitters_that_follow_redirects() {
     let peer = FakePeer::native(&json!([]), |request| {
         (request["TASK"] == "SUBMIT").then(

@@ -98,7 +98,7 @@ fn forgetful_firewall(master: String) -> String {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn waiting_clients_replace_a_connection_that_has_died_silently() {
     let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
@@ -112,7 +112,7 @@ fn waiting_clients_replace_a_connection_that_has_died_silently() {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn waiting_clients_say_that_the_last_worker_has_left_and_that_the_master_is_silent() {
     let master = TestMaster::start(&[]);
     let worker = worker(&master, "w", &["--allow-exec", "--slots", "2", "--grace", "0.1"]);

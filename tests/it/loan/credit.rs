@@ -51,7 +51,7 @@ fn lend(owner: &TestMaster, borrower: &TestMaster) -> u64 {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn lent_slots_are_counted_shown_and_kept_across_a_kill_and_a_stop_plain_and_encrypted() {
     let mut owner = TestMaster::start(&["--name", "beta"]);
     let borrower = TestMaster::start(&["--peer", &owner.address(), "--interval", "0.2"]);

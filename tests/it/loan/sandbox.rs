@@ -115,7 +115,7 @@ fn parsed(text: &str) -> Value {
 }
 
 #[test]
-#[ignore = "needs Landlock, python3, cc, make and ffmpeg"]
+#[ignore = "needs Landlock, python3, cc, make and ffmpeg: .ci/run other-programs"]
 fn a_guest_can_work_and_reaches_nothing_of_the_owner_with_any_version_of_landlock() {
     let [plain, private] = MODES;
     for (mode, landlock) in [
@@ -148,7 +148,7 @@ fn a_guest_can_work_and_reaches_nothing_of_the_owner_with_any_version_of_landloc
 }
 
 #[test]
-#[ignore = "needs Landlock and python3"]
+#[ignore = "needs Landlock and python3: .ci/run ignored"]
 fn an_owner_can_sandbox_all_commands_and_allow_the_network_but_only_guests_yield() {
     for mode in MODES {
         let fixture = SandboxFixture::start(mode, "1", "--confine --guest-network");
@@ -162,7 +162,7 @@ fn an_owner_can_sandbox_all_commands_and_allow_the_network_but_only_guests_yield
 }
 
 #[test]
-#[ignore = "needs Landlock and python3"]
+#[ignore = "needs Landlock and python3: .ci/run ignored"]
 fn a_guest_is_stopped_above_each_limit() {
     for (mode, landlock) in [("plain", "1"), ("plain", "newest"), ("namespaces", "newest")] {
         let fixture = SandboxFixture::start(mode, landlock, "--guest-limit memory=30M,disk=1M,processes=8");
@@ -188,7 +188,7 @@ fn a_guest_is_stopped_above_each_limit() {
 }
 
 #[test]
-#[ignore = "needs Landlock and python3"]
+#[ignore = "needs Landlock and python3: .ci/run ignored"]
 fn a_shared_program_may_locate_itself_but_a_hidden_listing_is_a_violation() {
     let tools = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o755)).tempdir().unwrap();
     let above = tools.path().display();
@@ -206,7 +206,7 @@ fn a_shared_program_may_locate_itself_but_a_hidden_listing_is_a_violation() {
 }
 
 #[test]
-#[ignore = "needs Landlock and python3"]
+#[ignore = "needs Landlock and python3: .ci/run ignored"]
 fn a_guest_and_its_setup_have_the_time_zone_and_the_locale_of_their_master() {
     let mut fixture = SandboxFixture::start("namespaces", "newest", "");
     let port = fixture.borrower.node.port;
@@ -225,7 +225,7 @@ fn a_guest_and_its_setup_have_the_time_zone_and_the_locale_of_their_master() {
 }
 
 #[test]
-#[ignore = "needs Landlock and python3"]
+#[ignore = "needs Landlock and python3: .ci/run ignored"]
 fn files_come_back_but_not_those_behind_links() {
     for mode in MODES {
         let fixture = SandboxFixture::start(mode, "1", "");
@@ -241,7 +241,7 @@ fn files_come_back_but_not_those_behind_links() {
 }
 
 #[test]
-#[ignore = "needs Landlock and python3"]
+#[ignore = "needs Landlock and python3: .ci/run ignored"]
 fn jobs_that_the_sandbox_would_break_run_at_home() {
     for mode in MODES {
         let fixture = SandboxFixture::start(mode, "newest", "");
@@ -286,7 +286,7 @@ fn jobs_that_the_sandbox_would_break_run_at_home() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn without_landlock_commands_are_lent_only_if_the_owner_says_so() {
     let fixture = SandboxFixture::start("plain", "0", "");
     let job = fixture.borrower.submit("shell", json!({"line": "true"}));
@@ -304,7 +304,7 @@ fn the_state_of_a_worker_cannot_be_shared() {
 }
 
 #[test]
-#[ignore = "needs Landlock and python3"]
+#[ignore = "needs Landlock and python3: .ci/run ignored"]
 fn a_command_learns_whether_it_is_sandboxed_whatever_its_job_says() {
     let fixture = SandboxFixture::start("plain", "newest", "");
     let line = "echo $JOB_CONFINED";
@@ -318,7 +318,7 @@ fn a_command_learns_whether_it_is_sandboxed_whatever_its_job_says() {
 const WARNING: &str = "mutirao: warning: the sandbox";
 
 #[test]
-#[ignore = "needs Landlock and python3"]
+#[ignore = "needs Landlock and python3: .ci/run ignored"]
 fn every_hidden_denial_is_named_when_the_job_cannot_be_rerun() {
     for mode in MODES {
         let fixture = SandboxFixture::start(mode, "newest", "");
@@ -361,7 +361,7 @@ fn every_hidden_denial_is_named_when_the_job_cannot_be_rerun() {
 }
 
 #[test]
-#[ignore = "needs Landlock and python3"]
+#[ignore = "needs Landlock and python3: .ci/run ignored"]
 fn a_guest_with_a_violation_is_not_rerun_with_one_attempt_or_with_a_network() {
     for (terms, options) in [("", "--attempts 1"), ("--guest-network", "")] {
         let fixture = SandboxFixture::start("namespaces", "newest", terms);
@@ -375,7 +375,7 @@ fn a_guest_with_a_violation_is_not_rerun_with_one_attempt_or_with_a_network() {
 }
 
 #[test]
-#[ignore = "needs Landlock and python3"]
+#[ignore = "needs Landlock and python3: .ci/run ignored"]
 fn a_file_operation_that_a_timer_interrupts_is_reported() {
     let script = |restarts: u8| {
         format!(
@@ -417,7 +417,7 @@ fn wait_for_reason(master: &TestMaster, job: &str, parts: &[&str]) {
 }
 
 #[test]
-#[ignore = "needs Landlock and python3"]
+#[ignore = "needs Landlock and python3: .ci/run ignored"]
 fn a_denied_guest_goes_home_without_running_to_its_end() {
     let fixture = SandboxFixture::start("namespaces", "newest", "");
     let home = &fixture.borrower;
@@ -443,7 +443,7 @@ fn a_denied_guest_goes_home_without_running_to_its_end() {
 }
 
 #[test]
-#[ignore = "needs Landlock and python3"]
+#[ignore = "needs Landlock and python3: .ci/run ignored"]
 fn a_denial_is_named_whatever_becomes_of_a_guest_that_cannot_be_rerun() {
     let fixture = SandboxFixture::start("namespaces", "newest", "");
     let home = &fixture.borrower;
@@ -465,7 +465,7 @@ fn a_denial_is_named_whatever_becomes_of_a_guest_that_cannot_be_rerun() {
 }
 
 #[test]
-#[ignore = "needs Landlock and python3"]
+#[ignore = "needs Landlock and python3: .ci/run ignored"]
 fn a_guest_is_warned_only_about_settings_that_its_own_lab_has() {
     for mode in MODES {
         let fixture = SandboxFixture::start(mode, "newest", "");
@@ -489,7 +489,7 @@ fn a_guest_is_warned_only_about_settings_that_its_own_lab_has() {
 }
 
 #[test]
-#[ignore = "needs Landlock and python3"]
+#[ignore = "needs Landlock and python3: .ci/run ignored"]
 fn private_namespaces_and_mounts_do_not_change_what_a_guest_computes() {
     let fixture = SandboxFixture::start("namespaces", "1", "--guest-limit disk=100M");
     // Its memory use makes the worker replace the watchdog, and thus the PID namespace.

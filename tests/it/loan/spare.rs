@@ -8,7 +8,7 @@ use crate::support::process::{TestProcess, command, succeeds};
 use crate::support::wait::{GUEST_DEADLINE, wait_until, wait_within};
 
 #[test]
-#[ignore = "needs Landlock and taskset"]
+#[ignore = "needs Landlock and taskset: .ci/run ignored"]
 fn a_busy_lender_runs_only_jobs_that_cannot_run_elsewhere() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| format!("{}/{name}", dir.path().display());

@@ -47,7 +47,7 @@ impl SandboxedNeighbours {
 }
 
 #[test]
-#[ignore = "needs Landlock"]
+#[ignore = "needs Landlock: .ci/run ignored"]
 fn a_sandboxed_speculative_attempt_ends_the_batch_with_only_its_own_files_and_lines() {
     for options in ["--attempts=2", "--checkpoint=state"] {
         let labs = SandboxedNeighbours::start();
@@ -66,7 +66,7 @@ fn a_sandboxed_speculative_attempt_ends_the_batch_with_only_its_own_files_and_li
 }
 
 #[test]
-#[ignore = "needs Landlock"]
+#[ignore = "needs Landlock: .ci/run ignored"]
 fn a_speculative_attempt_gives_way_and_a_guest_with_a_network_gets_none() {
     let labs = SandboxedNeighbours::start();
     let home = &labs.home;

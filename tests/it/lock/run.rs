@@ -315,7 +315,7 @@ fn a_master_that_is_killed_and_leaders_that_change_restart_nothing() {
 }
 
 #[test]
-#[ignore = "slow: holds 100 elections"]
+#[ignore = "holds 100 elections: .ci/run ignored"]
 fn a_hundred_elections_restart_nothing() {
     transfers(100);
 }
@@ -502,7 +502,7 @@ fn on_a_terminal_the_command_reads_and_what_is_typed_reaches_it_once() {
 
 /// Root without the capability to signal other users stands in for a user whose command runs `sudo`.
 #[test]
-#[ignore = "needs root and setpriv"]
+#[ignore = "needs root and setpriv: .ci/run ignored"]
 fn a_command_that_becomes_another_user_keeps_the_lease_until_it_has_ended() {
     let drop_kill = ["setpriv", "--bounding-set", "-kill", "--inh-caps", "-kill"];
     let node = master();

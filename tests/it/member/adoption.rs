@@ -181,7 +181,7 @@ fn open_loans(masters: &MasterGroup, nth: usize) -> Vec<Value> {
 }
 
 #[test]
-#[ignore = "slow: runs 150 jobs in a group"]
+#[ignore = "runs 150 jobs in a group: .ci/run ignored"]
 fn a_lent_worker_whose_owner_leads_and_dies_serves_out_its_lease_is_adopted_and_stays() {
     let (mut masters, [owner, borrower, third], workers, jobs) = lent(LeadingSide::Owner);
     masters.kill(owner);
@@ -206,7 +206,7 @@ fn a_lent_worker_whose_owner_leads_and_dies_serves_out_its_lease_is_adopted_and_
 }
 
 #[test]
-#[ignore = "slow: runs 150 jobs in a group"]
+#[ignore = "runs 150 jobs in a group: .ci/run ignored"]
 fn when_a_leading_borrower_dies_the_worker_returns_and_the_loan_is_closed() {
     let (mut masters, [owner, borrower, third], workers, jobs) = lent(LeadingSide::Borrower);
     masters.kill(borrower);

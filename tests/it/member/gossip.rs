@@ -109,7 +109,7 @@ fn masters_that_are_known_only_by_gossip_are_shown_everywhere() {
 }
 
 #[test]
-#[ignore = "slow: runs a large group"]
+#[ignore = "runs a large group: .ci/run ignored"]
 fn a_large_group_lends_and_elects_without_heartbeats_between_all_pairs() {
     let mut nodes = vec![master("m0", "g", None)];
     for nth in 1..11 {

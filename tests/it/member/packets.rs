@@ -162,13 +162,13 @@ fn flood(options: &str) {
 }
 
 #[test]
-#[ignore = "slow: sends 100,000 packets"]
+#[ignore = "sends 100,000 packets: .ci/run ignored"]
 fn a_hundred_thousand_replayed_or_forged_packets_change_nothing_without_a_secret() {
     flood("");
 }
 
 #[test]
-#[ignore = "slow: sends 100,000 packets"]
+#[ignore = "sends 100,000 packets: .ci/run ignored"]
 fn a_hundred_thousand_replayed_or_forged_packets_change_nothing_with_a_secret() {
     flood(PROTECTED);
 }

@@ -182,7 +182,7 @@ fn the_first_table_and_a_goodbye_do_not_wait_for_the_interval_and_need_no_furthe
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn ctrl_c_ends_the_starter_programs_without_a_traceback() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     silent.set_nonblocking(true).unwrap();

@@ -29,7 +29,7 @@ impl ThreeMachines for OneMachine {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn masters_elect_and_redirect_among_idle_busy_slow_silent_and_wrong_peers() {
     mixed_class::run(&OneMachine, "", 0);
 }

@@ -55,7 +55,7 @@ fn five_thousand_idle_connections_and_a_slow_drip_keep_nobody_from_an_answer() {
 }
 
 #[test]
-#[ignore = "slow: waits until the node gives up on a client"]
+#[ignore = "waits until the node gives up on a client: .ci/run ignored"]
 fn a_client_that_never_reads_is_disconnected_and_nobody_else_notices() {
     const LONG_DEADLINE: Duration = Duration::from_secs(90);
     let node = NodeProcess::start(&[]);

@@ -261,7 +261,7 @@ fn transcripts_hold_whole_and_all_at_once() {
 }
 
 #[test]
-#[ignore = "slow: cuts every transcript at every byte"]
+#[ignore = "cuts every transcript at every byte: .ci/run ignored"]
 fn transcripts_hold_however_their_bytes_are_cut() {
     let world = TranscriptNodes::start();
     let mut work = Vec::new();
@@ -293,7 +293,7 @@ fn transcripts_that_change_a_node_hold_on_one_of_their_own() {
 }
 
 #[test]
-#[ignore = "slow: pauses before each line for longer than a worker's timeout"]
+#[ignore = "pauses before each line for longer than a worker's timeout: .ci/run ignored"]
 fn the_transcripts_of_the_first_page_hold_at_typing_speed() {
     let typed = WriteSplit::Typed(Duration::from_secs(12));
     thread::scope(|scope| {

@@ -57,7 +57,7 @@ fn status_and_metrics_count_requests_retries_and_ejections() {
 }
 
 #[test]
-#[ignore = "needs promtool"]
+#[ignore = "needs promtool: .ci/run other-programs"]
 fn promtool_accepts_the_metrics() {
     let server = FakeBackend::named("a");
     let proxy = ProxyProcess::to(&[&server.url], "");

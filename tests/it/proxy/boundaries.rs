@@ -329,7 +329,7 @@ const HAPROXY: &str = "global\n maxconn 256\n listen one\n mode http\n bind FRON
     timeout client 10s\n timeout server 10s\n http-reuse always\n http-request set-header X-Proxy-ID h\n server one BACK\n";
 
 #[test]
-#[ignore = "needs python3, Node.js, nginx and haproxy"]
+#[ignore = "needs python3, Node.js, nginx and haproxy: .ci/run other-programs"]
 fn servers_behind_the_proxy_agree_about_message_boundaries() {
     let setting = |name, default: usize| std::env::var(name).map_or(default, |text| text.parse().expect(name));
     let control = inputs(1, 1000);

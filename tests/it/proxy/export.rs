@@ -121,7 +121,7 @@ fn follows_the_registry(program: &str, options: &str, config: &str, reload: &str
 }
 
 #[test]
-#[ignore = "needs nginx"]
+#[ignore = "needs nginx: .ci/run other-programs"]
 fn nginx_serves_what_the_registry_lists() {
     let config = "daemon off; pid nginx.pid; error_log stderr; events {}
         http {
@@ -134,7 +134,7 @@ fn nginx_serves_what_the_registry_lists() {
 }
 
 #[test]
-#[ignore = "needs haproxy"]
+#[ignore = "needs haproxy: .ci/run other-programs"]
 fn haproxy_serves_what_the_registry_lists() {
     let config = "global\n maxconn 100\ndefaults\n mode http\n timeout connect 20s\n timeout client 20s\n \
         timeout server 20s\nfrontend front\n bind ADDRESS\n default_backend web\n";

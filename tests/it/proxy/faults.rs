@@ -454,7 +454,7 @@ fn a_client_that_disappears_leaves_the_queue() {
 
 #[cfg(target_os = "linux")]
 #[test]
-#[ignore = "slow: opens 10,000 connections"]
+#[ignore = "opens 10,000 connections: .ci/run ignored"]
 fn ten_thousand_idle_connections_cost_little() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let backend = FakeBackend::named("a");

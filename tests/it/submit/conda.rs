@@ -7,7 +7,7 @@ use crate::support::farm::TestMaster;
 use crate::support::process::{command, exits};
 
 #[test]
-#[ignore = "needs micromamba"]
+#[ignore = "needs micromamba: .ci/run conda-local"]
 fn a_solved_list_is_kept_shown_and_compared_until_the_user_asks_for_another() {
     let master = TestMaster::start(&[]);
     let home = tempfile::tempdir().unwrap();

@@ -58,7 +58,7 @@ fn output_is_complete_although_the_worker_is_back_before_the_client() {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn a_wait_continues_at_the_replica_when_its_master_falls_silent() {
     let site = SecuredDir::new();
     let (first, second) = pair("2");

@@ -135,7 +135,7 @@ fn waiting_prints_a_line_of_json_for_each_job_and_fails_if_one_of_them_did() {
 }
 
 #[test]
-#[ignore = "slow: runs 1,500 jobs"]
+#[ignore = "runs 1,500 jobs: .ci/run ignored"]
 fn the_same_command_resumes_waiting_and_no_job_runs_twice() {
     let master = TestMaster::start(&[]);
     let batch = JobFileFixture::new(jobs(1500));

@@ -314,7 +314,7 @@ fn updates_equal_a_fresh_run_and_rerun_only_what_has_changed() {
 }
 
 #[test]
-#[ignore = "slow: takes a minute or more"]
+#[ignore = "takes a minute or more: .ci/run ignored"]
 fn updates_equal_a_fresh_run_for_many_seeds() {
     (2..6).for_each(check);
 }

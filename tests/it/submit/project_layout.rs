@@ -76,7 +76,7 @@ fn without_its_own_path_a_job_gets_the_same_layout_or_is_refused() {
 }
 
 #[test]
-#[ignore = "needs user namespaces"]
+#[ignore = "needs user namespaces: .ci/run ignored"]
 fn a_job_sees_its_copy_at_the_projects_path_whether_or_not_the_worker_has_that() {
     let lab = ProjectLab::start(true, &[]);
     assert!(lab.doctor().contains("see their project at its own path on w"));
@@ -92,7 +92,7 @@ fn a_job_sees_its_copy_at_the_projects_path_whether_or_not_the_worker_has_that()
 }
 
 #[test]
-#[ignore = "needs user namespaces"]
+#[ignore = "needs user namespaces: .ci/run ignored"]
 fn a_project_that_would_hide_the_workers_state_gets_the_plain_layout() {
     let lab = ProjectLab::start(true, &[]);
     let root = std::env::temp_dir();
@@ -161,7 +161,7 @@ fn a_resident_process_sees_each_jobs_copy_at_one_path() {
 }
 
 #[test]
-#[ignore = "needs user namespaces"]
+#[ignore = "needs user namespaces: .ci/run ignored"]
 fn a_job_can_build_views_itself_unless_the_owner_has_turned_them_off() {
     let line = r#"mkdir scratch; "$MUTIRAO_VIEW" __view "$PWD/scratch" /none/a "$PWD" /none/b "$FILES" -- cat data.txt /none/a/../b/data.txt"#;
     for has_own_path in [true, false] {

@@ -872,55 +872,55 @@ fn check(budget: LoanModel) {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn invariants_hold_when_nothing_is_lost() {
     check(LoanModel { requests: 1, renewals: 1, recalls: 1, ..LoanModel::default() });
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn invariants_hold_under_a_loss_and_an_early_deadline() {
     check(LoanModel { requests: 1, losses: 1, deadlines: 1, ..LoanModel::default() });
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn invariants_hold_under_a_duplicate_and_an_early_deadline() {
     check(LoanModel { requests: 1, duplicates: 1, deadlines: 1, ..LoanModel::default() });
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn invariants_hold_when_each_crashes_once() {
     check(LoanModel { requests: 1, crashes: [1, 1, 1], ..LoanModel::default() });
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn invariants_hold_under_a_recall_and_an_early_deadline() {
     check(LoanModel { requests: 1, recalls: 1, deadlines: 1, ..LoanModel::default() });
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn invariants_hold_under_a_recall_and_a_disconnect() {
     check(LoanModel { requests: 1, recalls: 1, disconnects: 1, ..LoanModel::default() });
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn invariants_hold_when_the_queue_switches_to_an_unsupported_service() {
     check(LoanModel { requests: 2, service_switches: 1, deadlines: 1, ..LoanModel::default() });
 }
 
 #[test]
-#[ignore = "2,000,000 states take a minute and a half: run it when the loans change"]
+#[ignore = "2,000,000 states take a minute and a half: .ci/run large-searches"]
 fn large_search_invariants_hold_when_each_crashes_once_and_messages_are_lost_and_repeated() {
     check(LoanModel { requests: 1, losses: 1, duplicates: 1, crashes: [1, 1, 1], ..LoanModel::default() });
 }
 
 #[test]
-#[ignore = "270,000 states take half a minute: run it when the loans change"]
+#[ignore = "270,000 states take half a minute: .ci/run large-searches"]
 fn large_search_invariants_hold_under_two_requests_a_recall_and_an_early_deadline() {
     check(LoanModel { requests: 2, recalls: 1, deadlines: 1, ..LoanModel::default() });
 }

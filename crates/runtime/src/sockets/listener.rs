@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "needs IPv6"]
+    #[ignore = "needs IPv6: .ci/run runtime"]
     fn the_unspecified_ipv6_address_serves_ipv4_too() {
         let listener = Listener::bind(any_port("::")).unwrap();
         let port = listener.local_addr().port();

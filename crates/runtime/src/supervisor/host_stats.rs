@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "needs a root directory on a disk, which some containers lack"]
+    #[ignore = "needs a root directory on a disk, which some containers lack: .ci/run runtime"]
     fn the_disk_is_that_of_the_directory() {
         let (total, free) = disk_space(Path::new("/")).expect("the root directory is on a listed disk");
         assert!(total > 0 && free <= total, "{free} of {total}");

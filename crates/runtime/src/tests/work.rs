@@ -748,7 +748,7 @@ fn a_unicast_discovery_request_reaches_the_core_and_is_answered() {
 }
 
 #[test]
-#[ignore = "needs multicast on loopback"]
+#[ignore = "needs multicast on loopback: .ci/run runtime"]
 fn two_masters_on_one_port_both_receive_the_multicast() {
     let (mut one, port) = master("MASTER_1", 0);
     let socket = client_socket();

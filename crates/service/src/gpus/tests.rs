@@ -246,7 +246,7 @@ sys.stdin.read()
 ";
 
 #[test]
-#[ignore = "needs idle NVIDIA GPUs and python3, outside a container"]
+#[ignore = "manual: needs idle NVIDIA GPUs and python3, outside a container"]
 fn on_a_real_gpu_a_job_gets_the_measured_card_and_only_others_make_it_busy() {
     let offer = GpuOffer::new(DETECTS, &WorkerResources::default()).unwrap();
     let mut meter = GpuMeter::default();

@@ -163,19 +163,19 @@ impl BorrowingCase {
 
 /// Set `MUTIRAO_SIM_SEED` to run a single seed.
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn help_never_hurts() {
     check_cases(8);
 }
 
 #[test]
-#[ignore = "takes minutes without optimisation"]
+#[ignore = "takes minutes without optimisation: .ci/run models"]
 fn help_never_hurts_in_many_mixes() {
     check_cases(std::env::var("MUTIRAO_SIM_SEEDS").map_or(100, |text| text.parse().expect("a number of seeds")));
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn a_batch_does_not_wait_for_a_slow_starved_or_vanished_helper() {
     for defect in [LenderDefect::Slow(10), STARVED] {
         BorrowingCase::with_neighbour(8, defect).check().unwrap();
@@ -187,7 +187,7 @@ fn a_batch_does_not_wait_for_a_slow_starved_or_vanished_helper() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn among_healthy_machines_speculation_takes_at_most_a_twentieth_of_ten_rounds() {
     let rng = &mut SimRng::new(1);
     for spread in [Duration::ZERO, SECOND * 5] {

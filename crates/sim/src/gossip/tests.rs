@@ -31,7 +31,7 @@ fn everything_works_without_udp() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn heavy_loss_causes_suspicions_and_they_are_refuted() {
     assert_eq!(measure_packet_loss(0, 10 * SECOND, 1), (0, 0));
     let (suspicions, timeouts) = measure_packet_loss(30, 10 * SECOND, 1);
@@ -62,7 +62,7 @@ fn a_suspicion_does_not_expire_while_its_holder_is_suspended() {
 
 /// Takes `MUTIRAO_SIM_SEED`.
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn partitions_heal_before_and_after_the_other_side_is_forgotten() {
     for seed in seeds(8) {
         expect_ok(seed, measure_partition(40, 40 * SECOND, seed));
@@ -80,7 +80,7 @@ fn a_hundred_nodes_that_start_together_find_each_other() {
 
 /// Takes `MUTIRAO_SIM_SEED`.
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn the_nodes_agree_after_any_churn() {
     for seed in seeds(60) {
         let mut cluster = GossipCluster::formed(8, seed);

@@ -143,7 +143,7 @@ fn simulate(seed: u64, masters: usize, has_gpu_slots: bool) -> (SortedMap<String
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn cards_do_not_idle_and_nothing_starves_amid_sweeps() {
     let seeds = std::env::var("MUTIRAO_SIM_WORLDS").map_or(2, |count| count.parse().unwrap());
     for (masters, has_gpu_slots) in [(1, true), (1, false), (2, true)] {

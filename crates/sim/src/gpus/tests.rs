@@ -28,21 +28,21 @@ fn assert_reached(scenario: GpuScenario, situations: &[&str]) {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn cards_preemption_and_usage_keep_their_invariants_amid_crashes_and_loans() {
     let situations = ["preemption amid faults", "guest with GPU memory", "shared card", "restart with stored usage"];
     assert_reached(GpuScenario::Faults, &situations);
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn a_colleague_starts_promptly_in_a_lab_full_of_preemptible_jobs() {
     let situations = ["preemption by a colleague", "handover in time", "restart with a checkpoint"];
     assert_reached(GpuScenario::FullLab, &situations);
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn all_jobs_succeed_despite_a_bad_card_and_outside_users() {
     let situations = [
         "start on a bad card",
@@ -56,13 +56,13 @@ fn all_jobs_succeed_despite_a_bad_card_and_outside_users() {
 
 /// In this world, a job fails on the bad card just as its master preempts it.
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn a_failure_that_crosses_a_preemption_does_not_end_the_job() {
     World::new(world_of(GpuScenario::BadCard, 15)).run_to_end().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn an_overcommitted_card_is_noticed() {
     // The oracle learns that the jobs take far more than they have asked for.
     let tamper = |line: &str| line.replace("\"BYTES\":", "\"BYTES\":9");
@@ -70,14 +70,14 @@ fn an_overcommitted_card_is_noticed() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn the_preemption_of_a_job_that_did_not_opt_in_is_noticed() {
     let tamper = |line: &str| line.replace("\"YIELDS\":true", "\"YIELDS\":false");
     assert_violation("not opted in", |nth| Plan { tamper: Some(tamper), ..world_of(GpuScenario::FullLab, nth) });
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn a_user_who_blocks_the_lab_is_noticed() {
     let tamper = |line: &str| line.replace("\"PREEMPTIBLE\":true", "\"PREEMPTIBLE\":false");
     assert_violation("no job of bia", |nth| Plan { tamper: Some(tamper), ..world_of(GpuScenario::FullLab, nth) });

@@ -244,7 +244,7 @@ fn CT_09_two_requesters_get_one_reservation() {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn CT_10_an_offer_expires_after_15_seconds() {
     let [a, b] = teams();
     let _master = b.our_master(&[&a], &EAGER);
@@ -376,7 +376,7 @@ fn CT_13_our_worker_goes_home_when_its_borrower_dies() {
 /// own workers only start after the neighbour has been asked, so the outcome does not depend on machine speed. That
 /// makes 40 tasks sufficient, instead of the course's 200.
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn CT_14_two_independent_teams_in_both_directions() {
     run_concurrently(["we borrow", "we lend"], |case| if case == "we borrow" { we_borrow() } else { we_lend() });
 }
@@ -466,7 +466,7 @@ fn we_lend() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn our_workers_serve_a_python_master_and_its_borrower_with_and_without_a_manifest() {
     run_concurrently(["manifest", "dialect", "address"], |known| {
         let [a, b] = teams();
@@ -493,7 +493,7 @@ fn our_workers_serve_a_python_master_and_its_borrower_with_and_without_a_manifes
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn our_master_lends_a_python_worker_to_a_python_master_and_to_a_native_one() {
     let [a, b] = teams();
     let borrower = a.python(&a.master, &[&b], 0);

@@ -152,7 +152,7 @@ fn another_program_gets_the_load_until_it_refuses() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3: .ci/run ignored"]
 fn a_strict_master_finds_nothing_wrong_with_the_questions_and_the_load() {
     let [team] = teams();
     let master = team.python(&team.master, &[], 0);

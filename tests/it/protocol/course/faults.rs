@@ -206,7 +206,7 @@ fn a_loan_completes_when_our_lender_is_killed_after_any_step() {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn a_loan_completes_when_our_borrower_is_killed_after_any_step() {
     run_concurrently(1..=11, our_borrower);
 }

@@ -149,7 +149,7 @@ fn s21_ct01_one_master_is_elected_and_heartbeats_begin() {
 }
 
 #[test]
-#[ignore = "needs multicast on loopback"]
+#[ignore = "needs multicast on loopback: .ci/run ignored"]
 fn s21_ct02_of_several_masters_the_smallest_name_is_elected_and_the_others_are_ignored() {
     let udp = free_port();
     assert_multicast_works(udp);
@@ -165,7 +165,7 @@ fn s21_ct02_of_several_masters_the_smallest_name_is_elected_and_the_others_are_i
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn s21_ct03_nobody_answers_and_it_asks_again_after_pauses_that_grow() {
     let udp = free_port();
     let deaf = DiscoveryResponder::start(udp, None);
@@ -217,7 +217,7 @@ fn s21_ct04_when_the_elected_master_dies_discovery_begins_anew() {
 }
 
 #[test]
-#[ignore = "needs multicast on loopback"]
+#[ignore = "needs multicast on loopback: .ci/run ignored"]
 fn s21_ct05_a_reply_without_a_port_is_dropped_with_a_warning_and_the_others_count() {
     let udp = free_port();
     assert_multicast_works(udp);
@@ -231,7 +231,7 @@ fn s21_ct05_a_reply_without_a_port_is_dropped_with_a_warning_and_the_others_coun
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn a_master_that_does_not_answer_the_election_or_closes_after_it_is_served() {
     for closes in [true, false] {
         let udp = free_port();

@@ -90,7 +90,7 @@ fn an_unread_pushed_command_is_repeated_when_the_worker_asks_again() {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn the_job_of_a_worker_that_closes_its_connection_and_does_not_report_goes_to_another() {
     let registers = json!({"type": "register_temporary_worker", "request_id": "r1", "payload": {
         "worker_id": "W", "original_master_address": "127.0.0.1:9998", "worker_host": "127.0.0.1", "worker_port": 9997,
@@ -114,7 +114,7 @@ fn the_job_of_a_worker_that_closes_its_connection_and_does_not_report_goes_to_an
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn a_worker_gets_its_redirect_at_the_address_in_its_heartbeat_and_need_not_acknowledge_it() {
     for output in [
         json!({"TASK": "HEARTBEAT", "WORKER_UUID": "W", "WORKER_HOST": "127.0.0.1"}),

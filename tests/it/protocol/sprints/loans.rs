@@ -287,7 +287,7 @@ fn when_a_configured_borrower_of_2025_2_dies_that_has_named_nobody_its_loan_is_o
 }
 
 #[test]
-#[ignore = "slow: waits for half a minute"]
+#[ignore = "waits for half a minute: .ci/run ignored"]
 fn s3_ct08_when_a_borrower_that_nobody_calls_dies_its_loan_is_over_though_its_worker_never_returns() {
     let master = lender(&["B1"], &[]);
     lend_b1(&master, free_port());

@@ -46,7 +46,7 @@ fn a_worker_that_is_stopped_while_an_ack_is_owed_does_not_wait_for_a_long_grace(
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn a_master_that_only_pushes_keeps_its_worker_on_one_connection() {
     let tasks = FakeTaskQueue::of([json!("1")]);
     let pushed = tasks.clone();

@@ -257,7 +257,7 @@ fn a_master_that_wants_a_request_and_takes_one_message_per_connection() {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn a_master_that_never_acknowledges_a_status() {
     for closes in [false, true] {
         let queue = FakeTaskQueue::of([json!("1"), json!("2")]);

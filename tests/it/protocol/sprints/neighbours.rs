@@ -112,7 +112,7 @@ fn a_neighbour_that_knows_another_form_is_asked_in_that_one_and_it_is_remembered
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn a_neighbour_that_says_nothing_to_what_it_does_not_know_is_asked_in_the_next_form_later() {
     let neighbour = FakePeer::master("B", |conn, line| {
         if line["TASK"] == "WORKER_REQUEST" {

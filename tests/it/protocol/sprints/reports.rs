@@ -79,7 +79,7 @@ fn kinds(node: &NodeProcess) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn two_masters_report_every_ten_seconds_what_they_say_of_themselves() {
     let supervisor = FakeSupervisor::start();
     let quick = ["--interval", "0.2", "--hold", "0.1", "--cooldown", "0"];
@@ -289,7 +289,7 @@ fn invalid_supervisor_options_are_refused_at_the_start() {
 }
 
 #[test]
-#[ignore = "slow: takes 10 s or more"]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
 fn absent_silent_or_broken_supervisors_disturb_nothing_and_are_logged_once() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let authority = TestCa::new(directory.path(), "ca.pem", "127.0.0.1");

@@ -249,7 +249,7 @@ impl NodeModel {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 1500 } else { 5000 }))]
     #[test]
-    #[ignore = "slow without optimisation"]
+    #[ignore = "slow without optimisation: .ci/run models"]
     fn each_request_and_attempt_is_resolved_exactly_once(steps in prop::collection::vec(step(), 1..80)) {
         let mut model = NodeModel::new();
         for step in steps {

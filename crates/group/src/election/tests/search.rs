@@ -117,7 +117,7 @@ fn search(prefix: &[SearchAction], limit: usize) -> (usize, u64) {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn no_short_path_from_the_start_breaks_an_invariant() {
     let (states, _) = search(&[], 1500);
     assert!(states >= 1500, "{states}");
@@ -126,7 +126,7 @@ fn no_short_path_from_the_start_breaks_an_invariant() {
 /// Searches the states in which two of three members stand for election, one after the other. The entries that the
 /// first leader appended are the most likely to break an invariant.
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn no_short_path_around_two_elections_breaks_an_invariant() {
     use SearchAction::*;
     // Member 1 wins the pre-vote and the vote with the help of member 2.

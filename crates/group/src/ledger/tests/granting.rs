@@ -492,7 +492,7 @@ fn search(fault: InjectedLeaseBug, seeds: u64) -> (Option<String>, u64, u64) {
 
 /// Takes `MUTIRAO_SIM_SEED`.
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn a_client_that_relies_on_a_lease_is_its_holder() {
     if let Some(seed) = crate::number_from_env("MUTIRAO_SIM_SEED") {
         LeaseSim::new(seed, InjectedLeaseBug::None).run(STEPS).unwrap();
@@ -504,7 +504,7 @@ fn a_client_that_relies_on_a_lease_is_its_holder() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn the_simulation_finds_each_injected_fault() {
     for fault in [
         InjectedLeaseBug::Unconfirmed,

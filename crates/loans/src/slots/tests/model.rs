@@ -160,25 +160,25 @@ fn check(budget: SlotModel) {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn invariants_hold_for_two_borrowers_and_the_lender() {
     check(SlotModel { jobs: [2, 1], slots: 2, own_jobs: 1, ..SlotModel::default() });
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn invariants_hold_when_offers_are_withdrawn() {
     check(SlotModel { jobs: [2, 0], slots: 1, own_jobs: 1, deadlines: 2, ..SlotModel::default() });
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn invariants_hold_when_links_break() {
     check(SlotModel { jobs: [2, 0], slots: 1, link_failures: 1, deadlines: 1, ..SlotModel::default() });
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "slow without optimisation: .ci/run models"]
 fn invariants_hold_when_each_crashes_once() {
     check(SlotModel {
         jobs: [1, 0],

@@ -706,7 +706,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
     #[test]
-    #[ignore = "slow without optimisation"]
+    #[ignore = "slow without optimisation: .ci/run models"]
     fn workers_are_never_shared_and_all_return_without_faults(seed: u64) {
         let cluster = drive(seed, 0, false);
         cluster.assert_all_home();
@@ -715,7 +715,7 @@ proptest! {
     }
 
     #[test]
-    #[ignore = "slow without optimisation"]
+    #[ignore = "slow without optimisation: .ci/run models"]
     fn workers_are_never_shared_and_all_return_despite_network_faults(seed: u64, faults in 1..400_u64) {
         let cluster = drive(seed, faults, false);
         cluster.assert_all_home();
@@ -723,7 +723,7 @@ proptest! {
     }
 
     #[test]
-    #[ignore = "slow without optimisation"]
+    #[ignore = "slow without optimisation: .ci/run models"]
     fn workers_are_never_shared_and_all_return_despite_crashes(seed: u64, faults in 0..300_u64) {
         let cluster = drive(seed, faults, true);
         cluster.assert_all_home();

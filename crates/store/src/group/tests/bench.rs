@@ -12,7 +12,7 @@ use crate::group::{GroupNote, GroupStore};
 const MEASURE_TIME: Duration = Duration::from_millis(700);
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "manual: a measurement"]
 fn commits_with_one_and_with_many_in_flight() {
     let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
     let (store, _, _) = GroupStore::open(dir.path(), &master()).unwrap();

@@ -100,7 +100,7 @@ fn truncation_at_any_offset_recovers_a_prefix_of_the_writes() {
 }
 
 #[test]
-#[ignore = "slow: plants a fault at every point"]
+#[ignore = "plants a fault at every point: .ci/run disks"]
 fn a_crash_at_any_point_loses_no_acknowledged_write() {
     let (_, _, operations) = run_to_end();
     for at in fault_points(operations) {
@@ -148,7 +148,7 @@ fn a_crash_during_recovery_loses_nothing() {
 }
 
 #[test]
-#[ignore = "slow: plants a fault at every point"]
+#[ignore = "plants a fault at every point: .ci/run disks"]
 fn a_failed_operation_loses_nothing_and_is_retried() {
     let (_, _, operations) = run_to_end();
     for fault in [DiskFault::Fail, DiskFault::FailAfter] {
@@ -356,7 +356,7 @@ fn compaction_keeps_the_file_short_but_skips_a_log_of_live_entries() {
 }
 
 #[test]
-#[ignore = "slow: plants a fault at every point"]
+#[ignore = "plants a fault at every point: .ci/run disks"]
 fn encrypted_logs_survive_crashes() {
     with_encryption(a_crash_at_any_point_loses_no_acknowledged_write);
     with_encryption(a_crash_during_recovery_loses_nothing);

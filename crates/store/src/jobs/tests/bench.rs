@@ -49,7 +49,7 @@ fn bench_plain_file(file: &mut File, bytes: usize) -> f64 {
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "manual: a measurement"]
 fn commits_next_to_a_plain_file() {
     let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
     let (store, _) = JobStore::open(dir.path(), Durability::Fsync, &master()).unwrap();
@@ -68,7 +68,7 @@ fn commits_next_to_a_plain_file() {
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "manual: a measurement"]
 fn a_million_jobs() {
     let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
     let resident = || {

@@ -60,7 +60,7 @@ fn the_script_has_segments_and_compactions() {
 }
 
 #[test]
-#[ignore = "slow: plants a fault at every point"]
+#[ignore = "plants a fault at every point: .ci/run disks"]
 fn a_crash_at_any_point_loses_nothing_acknowledged_and_leaves_no_partial_batch() {
     let (_, _, operations) = run_to_end(true);
     for at in fault_points(operations) {
@@ -108,7 +108,7 @@ fn a_crash_during_recovery_loses_nothing() {
 }
 
 #[test]
-#[ignore = "slow: plants a fault at every point"]
+#[ignore = "plants a fault at every point: .ci/run disks"]
 fn with_os_a_crash_of_the_process_loses_nothing_and_a_power_cut_only_the_last_batches() {
     let (_, _, operations) = run_to_end(false);
     for at in fault_points(operations) {
@@ -129,7 +129,7 @@ fn with_os_a_crash_of_the_process_loses_nothing_and_a_power_cut_only_the_last_ba
 }
 
 #[test]
-#[ignore = "slow: plants a fault at every point"]
+#[ignore = "plants a fault at every point: .ci/run disks"]
 fn a_failed_operation_neither_loses_nor_resurrects_a_write() {
     for fsync in [true, false] {
         let (_, _, operations) = run_to_end(fsync);
@@ -266,7 +266,7 @@ fn compaction_ends_and_keeps_the_log_short() {
 }
 
 #[test]
-#[ignore = "slow: repeats the tests above with a sealed log"]
+#[ignore = "repeats the tests above with a sealed log: .ci/run disks"]
 fn encrypted_logs_survive_crashes() {
     with_encryption(a_crash_at_any_point_loses_nothing_acknowledged_and_leaves_no_partial_batch);
     with_encryption(a_crash_during_recovery_loses_nothing);
@@ -274,7 +274,7 @@ fn encrypted_logs_survive_crashes() {
 }
 
 #[test]
-#[ignore = "slow: repeats the tests above with a sealed log"]
+#[ignore = "repeats the tests above with a sealed log: .ci/run disks"]
 fn encrypted_logs_survive_errors_and_refuse_damage() {
     with_encryption(the_script_has_segments_and_compactions);
     with_encryption(a_failed_operation_neither_loses_nor_resurrects_a_write);
