@@ -14,7 +14,6 @@ step background scripts "lints and types of Python and JavaScript" scripts
 step background site "the manual's site: its links, navigation, word limits and search" site
 step background clippy "lints of Rust" clippy
 step background documentation "rustdoc, and names that became public by accident" documentation
-step background library "the library of earlier releases" cargo test --test published
 step background disks "the logs, with a fault of the disk at every point" cargo test --lib -- --ignored tests::faults
 step background long-units "the unit tests that take many seconds each" long_unit_tests
 step background models "searches of models, and the slow tests of the simulator" models
@@ -202,10 +201,10 @@ documentation() {
     needs python3
     # Both builds write these pages, and Cargo would take those of the second for an up-to-date first.
     rm -rf target/doc/mutirao
-    # First all crates and modules, which shows what is public. Then what other programs see, without the command line.
-    RUSTDOCFLAGS="-D warnings --cfg internals" cargo doc --keep-going --no-deps
-    python3 .ci/library/surface.py target/doc
+    # First all crates. Then what other programs see, without the command line.
+    RUSTDOCFLAGS="-D warnings" cargo doc --keep-going --no-deps
     RUSTDOCFLAGS="-D warnings" cargo doc --no-deps --no-default-features -p mutirao
+    python3 .ci/library/surface.py target/doc
 }
 
 ignored_tests() {

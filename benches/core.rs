@@ -23,9 +23,10 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use mutirao::core::{Config, Identity, Input, LinkId, Node, Output, QueueConfig};
-use mutirao::time::Time;
-use mutirao::wire::{
+use mutirao_core::Node;
+use mutirao_state_machine::{Config, Identity, Input, LinkId, Output, QueueConfig};
+use mutirao_wire::time::Time;
+use mutirao_wire::{
     Attempt, Body, Durability, Json, Message, NativeWorker, RequestId, ServerId, ServiceName, ServiceOffer, Submit,
     WorkerAlive, WorkerStatus,
 };
@@ -174,7 +175,7 @@ impl CoreBench {
             let mut inputs = Vec::with_capacity(assigned.len());
             for attempt in assigned.drain(..) {
                 // Allocate new strings, as decoding a line would.
-                let job_id = mutirao::wire::JobId::new(attempt.job_id.as_str()).ok_or("no id")?;
+                let job_id = mutirao_wire::JobId::new(attempt.job_id.as_str()).ok_or("no id")?;
                 let status = WorkerStatus {
                     worker: ServerId::new("bench-worker"),
                     attempt: Some(Attempt { job_id, attempt: attempt.attempt }),

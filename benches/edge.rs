@@ -25,8 +25,8 @@ use std::hint::black_box;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use mutirao::time::Time;
-use mutirao::wire::{
+use mutirao_wire::time::Time;
+use mutirao_wire::{
     Address, Attempt, Body, Decoded, Dialect, Edge, GroupPresence, Heartbeat, HeartbeatAnswer, JobAnswer, JobId,
     JobStatus, JobTask, JobView, Json, LoadAnswer, LoadReport, Message, Permille, Prepared, Presence, RequestId, Role,
     Score, ServerId, StatusAck,

@@ -52,32 +52,14 @@
 
 #![warn(missing_docs)]
 
-// The public API consists of exactly the items that this facade re-exports. The modules below stay public because
-// programs written for version 0.1 use them, as do tests, benchmarks and fuzz targets. Build the documentation with
-// `--cfg internals` to see them.
+// The public API consists of exactly the items that this facade re-exports. `cli` is public only for `main.rs`.
 
 #[cfg(feature = "cli")]
-#[cfg_attr(not(internals), doc(hidden))]
+#[doc(hidden)]
 pub mod cli;
-#[cfg_attr(not(internals), doc(hidden))]
-pub mod core;
 pub mod errors;
-#[cfg_attr(not(internals), doc(hidden))]
-pub mod http;
-#[cfg_attr(not(internals), doc(hidden))]
-pub mod net;
-#[cfg_attr(not(internals), doc(hidden))]
 pub mod service;
 pub mod settings;
-#[cfg(feature = "cli")]
-#[cfg_attr(not(internals), doc(hidden))]
-pub mod sim;
-#[cfg_attr(not(internals), doc(hidden))]
-pub mod store;
-#[cfg_attr(not(internals), doc(hidden))]
-pub mod time;
-#[cfg_attr(not(internals), doc(hidden))]
-pub mod wire;
 
 #[doc(inline)]
 pub use mutirao_auth::{Claims, Secret, TokenRequest, TokenRole, inspect};

@@ -1,7 +1,4 @@
-//! The executor that runs a node's services.
+//! What a program must do before its workers run commands.
 
 #[doc(inline)]
-pub use mutirao_service::{
-    CacheCounts, Context, Executor, ExecutorConfig, Failure, JobFiles, Primes, Query, Redis, Report, Service, Sleep,
-    System, Workspace, builtins, manifest_help, use_guards,
-};
+pub use mutirao_service::use_guards;

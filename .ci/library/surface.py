@@ -1,11 +1,14 @@
-"""Checks that the library has no public name but those in the lists (*.txt) beside this file:
+"""Checks that the public names of the library are exactly those in api.txt, beside this file:
 
-    RUSTDOCFLAGS="--cfg internals" cargo doc --no-deps && python3 .ci/library/surface.py target/doc
+    cargo doc --no-deps --no-default-features -p mutirao && python3 .ci/library/surface.py target/doc
+
+With a further argument `--write`, it rewrites api.txt instead.
 
 It reads the pages of rustdoc, which show a re-exported type with all its fields, variants and methods, whatever crate
-they are in, and leave out what is `#[doc(hidden)]`. That nothing is lost is checked by the .rs files beside this one.
+they are in, and leave out what is `#[doc(hidden)]`.
 """
 
+import argparse
 import re
 import sys
 from collections.abc import Iterator
@@ -17,17 +20,8 @@ MEMBER = re.compile(r' id="(?:structfield|variant|method|tymethod|associatedcons
 ITEM = re.compile(r'<dt><a class="\w+" href="(?:\w+\.(\w+)\.html|(\w+)/index\.html)"')
 # Re-exported types of other projects, whose members are not ours.
 FOREIGN = {"IpNet", "Value"}
-
-
-def listed(directory: Path) -> set[str]:
-    """Each line of a list is a path, followed by the names of its members."""
-    names = set()
-    for file in directory.glob("*.txt"):
-        for line in file.read_text().splitlines():
-            if line and not line.startswith("#"):
-                path, *members = line.split()
-                names |= {path, *(f"{path} {member}" for member in members)}
-    return names
+# One name per line: a path, or a path and one of its members.
+RECORD = Path(__file__).with_name("api.txt")
 
 
 def documented(directory: Path, module: str) -> Iterator[str]:
@@ -48,19 +42,29 @@ def documented(directory: Path, module: str) -> Iterator[str]:
                 yield from (f"{path} {name}" for name in names if not re.search(r"\.(\d+|fields)$", name))
 
 
-def main(pages: str) -> int:
-    found = set(documented(Path(pages) / "mutirao", "mutirao"))
-    if "mutirao::wire::Message body" not in found:
-        print("the pages lack the fields of wire::Message: build them with --cfg internals, or adapt this script")
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("pages", type=Path, help="the directory that `cargo doc` has written")
+    parser.add_argument("--write", action="store_true", help="record the names instead of checking them")
+    arguments = parser.parse_args()
+
+    found = set(documented(arguments.pages / "mutirao", "mutirao"))
+    if "mutirao::Submit priority" not in found:
+        print("found no fields in the pages of rustdoc; adapt this script to their layout")
         return 1
-    new = sorted(found - listed(Path(__file__).parent))
-    print(f"{len(found)} public names, {len(new)} of them not listed", *new, sep="\n  ")
-    if new:
-        print("Make them private or #[doc(hidden)]. To publish them for good, add them to .ci/library/additions.txt.")
-    return 1 if new else 0
+    if arguments.write:
+        RECORD.write_text("".join(f"{name}\n" for name in sorted(found)))
+        return 0
+
+    recorded = set(RECORD.read_text().splitlines())
+    if new := sorted(found - recorded):
+        print("These names are new. Make them private or #[doc(hidden)], or publish them with --write:")
+        print(*new, sep="\n")
+    if lost := sorted(recorded - found):
+        print("These names are gone. Restore them, or give the upgrade step in CHANGELOG.md and use --write:")
+        print(*lost, sep="\n")
+    return 0 if found == recorded else 1
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2:
-        sys.exit(__doc__)
-    sys.exit(main(sys.argv[1]))
+    sys.exit(main())

@@ -8,9 +8,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao::core::{Command, Config, Identity, Input, LinkId, LoadSample, LogTicket, Node, Output};
-use mutirao::time::Time;
-use mutirao::wire::{
+use mutirao_core::Node;
+use mutirao_state_machine::{Command, Config, Identity, Input, LinkId, LoadSample, LogTicket, Output};
+use mutirao_wire::time::Time;
+use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, GroupPresence, Heartbeat, HeartbeatAnswer, LoadReport, Message, NodesQuery, Permille,
     Presence, RequestId, Role, ServerId,
 };
@@ -50,7 +51,7 @@ fn presence(n: u8, m: u8) -> Option<Box<Presence>> {
     let presence = Presence {
         server_id: server_id(n),
         name: "somebody".to_owned(),
-        address: mutirao::wire::Address::of(socket(m)),
+        address: mutirao_wire::Address::of(socket(m)),
         role: if m.is_multiple_of(2) { Role::Master } else { Role::Worker },
         group: "default".to_owned(),
         group_presence: GroupPresence::default(),
@@ -82,7 +83,7 @@ fn body(program: &mut FuzzProgram<'_>) -> Body {
 fn play(bytes: &[u8]) -> Vec<Output> {
     let mut program = FuzzProgram(bytes);
     let first = program.byte();
-    let peers = (0..first % 8 % 5).map(|n| mutirao::wire::Address::of(socket(n))).collect();
+    let peers = (0..first % 8 % 5).map(|n| mutirao_wire::Address::of(socket(n))).collect();
     let identity = Identity { server_id: server_id(0), name: "me".to_owned() };
     let config = Config { peers, ..Config::default() };
     let mut now = Time::ZERO;
@@ -142,7 +143,7 @@ fn play(bytes: &[u8]) -> Vec<Output> {
                 Input::Stray { link: program.link(&opened), line: "?".to_owned(), wrong }
             }
             9 if program.byte() > 127 => {
-                let refusal = mutirao::wire::LoanAnswer::Rejected { master: None, reason: "refused".to_owned() };
+                let refusal = mutirao_wire::LoanAnswer::Rejected { master: None, reason: "refused".to_owned() };
                 let refusal = Message { id: None, body: Body::LoanAnswer(Box::new(refusal)) };
                 let refusal = (program.byte() > 127).then(|| Box::new(refusal));
                 Input::Ignored {
@@ -153,7 +154,7 @@ fn play(bytes: &[u8]) -> Vec<Output> {
                     refusal,
                 }
             }
-            9 => Input::Datagram { from: socket(1), datagram: mutirao::wire::Datagram::Find { master: None } },
+            9 => Input::Datagram { from: socket(1), datagram: mutirao_wire::Datagram::Find { master: None } },
             10 => {
                 let cpu = Permille::new(program.number());
                 Input::LoadSample(LoadSample { cpu, memory: cpu })
@@ -169,7 +170,7 @@ fn play(bytes: &[u8]) -> Vec<Output> {
                 // A repeated confirmation of an old write.
                 (None, old) => Input::GroupWritten { through: LogTicket(u64::from(old % 2)) },
             },
-            11 => Input::Written { through: mutirao::core::Ticket(program.number()) },
+            11 => Input::Written { through: mutirao_state_machine::Ticket(program.number()) },
             12 if program.byte() == 255 => Input::Command(Command::Stop),
             13 | 14 => {
                 let id = program.byte();

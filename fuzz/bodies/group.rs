@@ -7,9 +7,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao::core::{AgreementConfig, LinkId, Membership, Node, StoredGroup};
-use mutirao::time::Time;
-use mutirao::wire::{
+use mutirao_core::Node;
+use mutirao_group::AgreementConfig;
+use mutirao_state_machine::{LinkId, Membership, StoredGroup};
+use mutirao_wire::time::Time;
+use mutirao_wire::{
     Admission, Admit, Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Body, Command, Elect, ElectKind, ElectVote,
     Envelope, GroupId, Json, LeaseAction, LeaseRequest, LedgerEntry, LedgerItem, MembersAction, NewMember, Proof,
     RaftId, SettingsQuery, SnapshotHead, VoterChange, VoterSets,
@@ -237,7 +239,7 @@ fn new_member(program: &mut FuzzProgram<'_>) -> NewMember {
         server_id: server_id(n),
         state_id: id(&format!("000000000{}", program.byte() % 8)),
         name: name(program),
-        address: mutirao::wire::Address::of(socket(n)),
+        address: mutirao_wire::Address::of(socket(n)),
     }
 }
 
@@ -261,7 +263,7 @@ fn command(program: &mut FuzzProgram<'_>) -> Command {
         7 => Command::Admit(new_member(program)),
         8 => Command::Remove { raft_id: raft_id(program), reason: name(program) },
         9 => {
-            let address = mutirao::wire::Address::of(socket(program.byte()));
+            let address = mutirao_wire::Address::of(socket(program.byte()));
             Command::Move { raft_id: raft_id(program), name: name(program), address }
         }
         10 => Command::Recover { group_id: group_id(program), raft_id: raft_id(program) },
@@ -433,7 +435,7 @@ fn request(program: &mut FuzzProgram<'_>) -> Body {
             }
             4 => MembersAction::Lead { server_id: server_id(program.byte()) },
             5 => MembersAction::Leave,
-            6 => MembersAction::Join { target: mutirao::wire::Address::of(socket(program.byte())) },
+            6 => MembersAction::Join { target: mutirao_wire::Address::of(socket(program.byte())) },
             _ => MembersAction::Recover { confirm: group_id(program) },
         })),
         _ => {

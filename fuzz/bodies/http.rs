@@ -1,8 +1,8 @@
 //! Fuzzes HTTP parsing: it never panics, and finds the same requests however the bytes are split. A body that the proxy
 //! copies keeps its content and ends where the original does.
 
-use mutirao::http::framing::{BodyCopier, BodyDecoder, Length, MAX_BODY_BYTES, Reader, ResponseHead, field_space};
-use mutirao::time::Time;
+use mutirao_http_framing::{BodyCopier, BodyDecoder, Length, MAX_BODY_BYTES, Reader, ResponseHead, field_space};
+use mutirao_wire::time::Time;
 
 /// Runs one case. Panics if an invariant is violated.
 pub(crate) fn run(bytes: &[u8]) {

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use mutirao::time::Time;
-use mutirao::wire::{
+use mutirao_wire::time::Time;
+use mutirao_wire::{
     Body, CloseReason, Decoded, Dialect, GroupPresence, HeartbeatAnswer, LoadReport, LoanAnswer, MAX_LINE_BYTES,
     Message, Prepared, Presence, ReleaseAnswer, Role, ServerId, Session, StatusAck, Turn, WorkerAlive,
 };

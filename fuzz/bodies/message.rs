@@ -1,10 +1,10 @@
 //! Fuzzes message decoding: it never panics, and every decoded message or error answer survives a round trip. The same
 //! bytes are also read as a datagram on the gossip port.
 
-use mutirao::wire::course::Payload;
-use mutirao::wire::doctor::Echo;
-use mutirao::wire::gossip::{MAX_PACKET_BYTES, Packet};
-use mutirao::wire::{Body, MAX_LINE_BYTES, ServerId, Undecoded, decode, encode};
+use mutirao_wire::course::Payload;
+use mutirao_wire::doctor::Echo;
+use mutirao_wire::gossip::{MAX_PACKET_BYTES, Packet};
+use mutirao_wire::{Body, MAX_LINE_BYTES, ServerId, Undecoded, decode, encode};
 
 /// Runs one case. Panics if an invariant is violated.
 pub(crate) fn run(line: &[u8]) {

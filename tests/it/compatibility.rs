@@ -7,11 +7,15 @@
 //! MUTIRAO_RELEASE=/path/to/node-0.1 cargo test --test it compatibility -- --ignored
 //! ```
 
+#[allow(dead_code, reason = "the programs are only compiled")]
+#[path = "../compatibility/7f5d29eb/library.rs"]
+mod documented_library;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use mutirao::store::{Owner, StateDir};
+use mutirao_store::{Owner, StateDir};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use mutirao::wire::Stream;
+use mutirao_wire::Stream;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

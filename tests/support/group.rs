@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use mutirao::ServerId;
-use mutirao::store::group::GroupStore;
+use mutirao_store::group::GroupStore;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

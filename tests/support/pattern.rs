@@ -64,7 +64,7 @@ fn is_kind(kind: &str, value: &Value) -> bool {
         "uuid" => value.as_str().is_some_and(is_uuid),
         "number" => value.is_number(),
         "string" => value.is_string(),
-        "address" => value.as_str().is_some_and(|text| text.parse::<mutirao::wire::Address>().is_ok()),
+        "address" => value.as_str().is_some_and(|text| text.parse::<mutirao_wire::Address>().is_ok()),
         "bool" => value.is_boolean(),
         "object" => value.is_object(),
         _ => true,

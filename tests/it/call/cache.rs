@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use mutirao::core::{Outcome, Run, RunId};
-use mutirao::net::{Services, ServicesAtRest};
-use mutirao::service::{CacheCounts, Context, ExecutorConfig, Failure, Redis, Report, Service};
-use mutirao::wire::{Json, ServiceName, ServiceOffer, Stream, Watch};
+use mutirao_runtime::{Services, ServicesAtRest};
+use mutirao_service::{CacheCounts, Context, ExecutorConfig, Failure, Redis, Report, Service};
+use mutirao_state_machine::{Outcome, Run, RunId};
+use mutirao_wire::{Json, ServiceName, ServiceOffer, Stream, Watch};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

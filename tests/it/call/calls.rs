@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
-use mutirao::service::{Context, Failure};
 use mutirao::{Certificates, Client, Master, Secret, TokenRequest, TokenRole, Worker};
+use mutirao_service::{Context, Failure};
 use serde_json::{Value, json};
 
 use crate::support::keys::TestSecret;

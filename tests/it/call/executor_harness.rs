@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mutirao::core::{Outcome, Run, RunId};
-use mutirao::service::{Executor, ExecutorConfig, Report};
-use mutirao::wire::{Attempt, JobId, Json, MAX_OUTPUT_BYTES, ServiceName, ServiceOffer, Stream, Watch};
+use mutirao_service::{Executor, ExecutorConfig, Report};
+use mutirao_state_machine::{Outcome, Run, RunId};
+use mutirao_wire::{Attempt, JobId, Json, MAX_OUTPUT_BYTES, ServiceName, ServiceOffer, Stream, Watch};
 use serde_json::Value;
 
 use crate::support::{DEADLINE, wait_for};

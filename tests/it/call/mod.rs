@@ -18,9 +18,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use executor_harness::*;
-use mutirao::core::{Outcome, Run, RunId};
-use mutirao::service::{Context, Executor, ExecutorConfig, Failure, Service, builtins};
-use mutirao::wire::{Json, MAX_OUTPUT_BYTES, ServiceName, ServiceOffer, Stream, Watch};
+use mutirao_service::{Context, Executor, ExecutorConfig, Failure, Service, builtins};
+use mutirao_state_machine::{Outcome, Run, RunId};
+use mutirao_wire::{Json, MAX_OUTPUT_BYTES, ServiceName, ServiceOffer, Stream, Watch};
 use serde_json::{Value, json};
 
 use crate::support::{DEADLINE, wait_until};

@@ -3,8 +3,8 @@
 use std::fs;
 use std::time::Duration;
 
-use mutirao::core::{Outcome, RunId};
-use mutirao::wire::{Json, Stream};
+use mutirao_state_machine::{Outcome, RunId};
+use mutirao_wire::{Json, Stream};
 use serde_json::json;
 
 use super::executor_harness::*;

@@ -4,8 +4,8 @@ use std::fs;
 use std::process::Command;
 use std::time::Instant;
 
-use mutirao::core::Outcome;
-use mutirao::wire::{MAX_OUTPUT_BYTES, Stream, Watch};
+use mutirao_state_machine::Outcome;
+use mutirao_wire::{MAX_OUTPUT_BYTES, Stream, Watch};
 use serde_json::json;
 
 use super::executor_harness::*;

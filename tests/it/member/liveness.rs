@@ -346,7 +346,7 @@ fn a_large_registry_is_listed_in_pages_without_gap_or_repetition() {
         let after = keys.last().map(|key| format!(r#","AFTER":"{key}""#)).unwrap_or_default();
         let page = client.ask(&format!(r#"{{"TASK":"NODES"{after}}}"#));
         let entries = page["NODES"].as_array().unwrap_or_else(|| panic!("no NODES in {page}"));
-        assert!(entries.len() <= mutirao::wire::NODES_PAGE);
+        assert!(entries.len() <= mutirao_wire::NODES_PAGE);
         keys.extend(entries.iter().map(|entry| entry["KEY"].as_str().expect("KEY is a string").to_owned()));
         pages += 1;
         if page["MORE"] != true {

@@ -223,7 +223,7 @@ fn a_line_longer_than_the_limit_is_an_error_and_the_end_of_the_connection() {
     let node = NodeProcess::start(&[]);
     for newline in ["\n", ""] {
         let mut client = node.client();
-        let line = format!(r#"{{"TASK":"HEARTBEAT","X":"{}"}}"#, "x".repeat(mutirao::wire::MAX_LINE_BYTES));
+        let line = format!(r#"{{"TASK":"HEARTBEAT","X":"{}"}}"#, "x".repeat(mutirao_wire::MAX_LINE_BYTES));
         // The node may close before the last byte is written.
         let _ = client.send(format!("{line}{newline}").as_bytes());
         let lines = client.until_closed();
@@ -237,8 +237,8 @@ fn a_line_longer_than_the_limit_is_an_error_and_the_end_of_the_connection() {
 fn a_line_of_exactly_the_limit_is_read() {
     let node = NodeProcess::start(&[]);
     let frame = r#"{"TASK":"HEARTBEAT","X":""}"#;
-    let line = frame.replace(r#""""#, &format!(r#""{}""#, "x".repeat(mutirao::wire::MAX_LINE_BYTES - frame.len())));
-    assert_eq!(line.len(), mutirao::wire::MAX_LINE_BYTES);
+    let line = frame.replace(r#""""#, &format!(r#""{}""#, "x".repeat(mutirao_wire::MAX_LINE_BYTES - frame.len())));
+    assert_eq!(line.len(), mutirao_wire::MAX_LINE_BYTES);
     assert_eq!(node.ask(&line)["RESPONSE"], "ALIVE");
 }
 

@@ -92,7 +92,7 @@ fn every_case_of_the_suite_gets_the_expected_error() {
         let expected: &[&str] = match &case.name[..2] {
             "y_" if line.trim_start().starts_with('{') => &["MISSING_FIELD"],
             "y_" => &["NOT_AN_OBJECT"],
-            "n_" if line.len() > mutirao::wire::MAX_LINE_BYTES => &["LINE_TOO_LONG"],
+            "n_" if line.len() > mutirao_wire::MAX_LINE_BYTES => &["LINE_TOO_LONG"],
             "n_" => &["BAD_JSON"],
             _ => {
                 choices += &format!("{} {code}\n", case.name);

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use mutirao::wire::{self, ErrorCode, EventKind, SettingName};
+use mutirao_wire::{self as wire, ErrorCode, EventKind, SettingName};
 
 use crate::support::ports::free_port;
 use crate::support::process::{TestProcess, command};

@@ -4,8 +4,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use mutirao::core::HeldLease;
-use mutirao::time::Time;
+use mutirao_group::HeldLease;
+use mutirao_wire::time::Time;
 use serde_json::{Value, json};
 
 use super::clients::ClusterAccess;

@@ -2,9 +2,10 @@
 
 use std::sync::Mutex;
 
-use mutirao::core::{Config, Identity, Input, LinkId, Node, Output, WorkerConfig};
-use mutirao::time::Time;
-use mutirao::wire::{Role, ServerId, decode, encode};
+use mutirao_core::Node;
+use mutirao_state_machine::{Config, Identity, Input, LinkId, Output, WorkerConfig};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Role, ServerId, decode, encode};
 use serde_json::{Value, json};
 
 use crate::support::fake_peer::FakePeer;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::thread;
 
-use mutirao::wire::{Body, decode, decode_datagram};
+use mutirao_wire::{Body, decode, decode_datagram};
 use serde_json::{Value, json};
 
 use super::player::{RecordingPlayer, ReplaySetup};
