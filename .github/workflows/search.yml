@@ -19,9 +19,9 @@ jobs:
           - name: fresh seeds
             command: .ci/fresh_seeds.py 20
           - name: large searches of models
-            command: cargo test --locked --profile sim -p mutirao-loans --lib -- --ignored large_search
+            command: .ci/run large-searches
           - name: a thousand kills
-            command: cargo test --locked --test slow -- --ignored a_thousand_kills
+            command: .ci/run thousand-kills
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:

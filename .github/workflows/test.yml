@@ -29,7 +29,28 @@ jobs:
       # The first command of the README.
       - run: cargo run --locked -- demo
       - if: runner.os == 'Linux'
-        run: |
-          cargo test --locked
-          .ci/run ignored
-          cargo test --locked --profile sim --test slow -- --test-threads 3 --skip time_limits::
+        run: cargo test --locked
+
+  # Each row gets a machine of its own, because the optimised build takes long.
+  suites:
+    name: ${{ matrix.steps }}
+    strategy:
+      fail-fast: false
+      matrix:
+        steps:
+          - ignored slow
+          - simulations models
+          - python python-guests
+          - disks long-units orphans
+    runs-on: ubuntu-latest
+    # The steps install Debian's packages as root, the Python tests use its Python 3.11, and sandboxes need namespaces.
+    container:
+      image: rust:1.100.1-bookworm
+      options: --init --privileged
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v7
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
+      - run: .ci/run ${{ matrix.steps }}

@@ -4,7 +4,6 @@ In `scripts`, `###` begins a script and `---` one of its files. `examples.txt` h
 standard library, joblib and SciPy. They run in a lab with `project=True`, and only in `.ci/run software`.
 """
 
-import os
 import re
 import subprocess
 import sys
@@ -87,7 +86,7 @@ def lab(program, tmp_path_factory):
         yield master
 
 
-@pytest.mark.skipif("MUTIRAO_LARGE_SOFTWARE" not in os.environ, reason="installs this whole environment")
+@pytest.mark.large_software
 @pytest.mark.parametrize("script", scripts("examples.txt"))
 def test_examples_in_a_lab(tmp_path, lab, monkeypatch, script):
     monkeypatch.setenv("NODE_TO", lab.address)

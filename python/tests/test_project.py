@@ -18,7 +18,6 @@ from nodes import PATIENCE, Nodes
 
 PYTHON = f"/usr/bin/python3.{sys.version_info[1]}"
 pytestmark = [test_labs.pytestmark, pytest.mark.skipif(os.geteuid() != 0, reason="needs another account")]
-large = pytest.mark.skipif("MUTIRAO_LARGE_SOFTWARE" not in os.environ, reason="downloads packages")
 labs = test_labs.labs
 
 START = """
@@ -179,7 +178,7 @@ def test_calls_get_the_environment_that_the_script_runs_in(has_own_path, run):
     compare(run, text, ["../.venv/bin/python"])
 
 
-@large
+@pytest.mark.large_software
 @pytest.mark.parametrize("tool", ["uv", "pixi"])
 def test_an_editable_package_of_a_managed_project_finds_its_data(has_own_path, run, tool, monkeypatch):
     monkeypatch.setenv("UV_SYSTEM_CERTS", "1")

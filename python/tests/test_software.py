@@ -18,7 +18,6 @@ import mutirao
 import pytest
 
 pytestmark = pytest.mark.skipif(not shutil.which("uv") or sys.platform != "linux", reason="needs uv and Linux")
-large = pytest.mark.skipif("MUTIRAO_LARGE_SOFTWARE" not in os.environ, reason="downloads large packages")
 
 # The workers have this Python, and the neighbour's sandbox can read it.
 SYSTEM_PYTHON = "/usr/bin/python3"
@@ -255,7 +254,7 @@ def test_a_job_that_has_its_project_imports_editable_packages_from_there(everywh
         assert sh(line, code=1).count("To send one") == 1
 
 
-@large
+@pytest.mark.large_software
 def test_a_venv_precedes_the_requirements_whatever_its_metadata_says(everywhere, program):
     sh("uv venv venv && uv pip install --python venv six docopt pyflakes")
     [site] = Path("venv").glob("lib/*/site-packages")
@@ -286,7 +285,7 @@ def test_jobs_get_the_packages_of_uv_run_with(program):
     assert sh(f"uv run --with docopt --with six==1.15.0 {submit}") == "1.15.0\n"
 
 
-@large
+@pytest.mark.large_software
 def test_a_pixi_project_with_pytorch_and_its_own_package(everywhere, program, monkeypatch):
     monkeypatch.delenv("UV_PYTHON")
     pixi = """[tool.pixi.workspace]
@@ -310,7 +309,7 @@ MOOD = 'glad'
     assert "lock" in sh(f"{program} submit --software . -- true", code=1)
 
 
-@large
+@pytest.mark.large_software
 def test_a_conda_environment_and_a_venv_on_its_python_need_no_python_on_workers(everywhere, program, monkeypatch):
     monkeypatch.delenv("UV_PYTHON")
     sh("micromamba create -qy -p ../conda -c conda-forge python=3.13 pip six && ../conda/bin/pip install docopt")

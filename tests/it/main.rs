@@ -1,6 +1,6 @@
 //! Integration tests of the program and the library, organised by command. `cargo test` runs them.
 //!
-//! Each ignored test states its prerequisites, or that it is slow or in the extended suite; `.ci/run` runs these tests.
+//! The reason of each ignored test says why it is ignored, and which step of `.ci/run` runs it.
 //! Other slow tests are in `tests/slow`, and tests that need namespaces or mounts are in `tests/root`.
 
 #[cfg(target_os = "linux")]

@@ -220,26 +220,36 @@ fn every_module_has_a_name_that_says_what_it_is() {
     );
 }
 
-fn ignore_needs_reason(source: &SourceFile) -> Vec<String> {
-    let attribute = concat!("#[", "ignore");
-    let bare = |line: &&str| {
-        let reason = line.trim_start().strip_prefix(attribute).map(|rest| rest.trim_start());
-        reason.is_some_and(|rest| rest.strip_prefix("= \"").is_none_or(|reason| reason.len() <= "\"]".len()))
+/// Requires the reason `WHY: .ci/run STEP` with a step that runs ignored tests, or `manual: WHY`. The step `orphans`
+/// also checks that the step looks in the test's program.
+fn ignore_names_a_step(source: &SourceFile) -> Vec<String> {
+    let steps = include_str!("../../../.ci/steps.sh");
+    let is_valid = |reason: &str| match reason.split_once(": .ci/run ") {
+        Some((why, step)) => !why.is_empty() && steps.contains(&format!(" [{step}]=")),
+        None => reason.strip_prefix("manual: ").is_some_and(|why| !why.is_empty()),
     };
-    source.text.lines().filter(bare).map(|line| format!("no reason: `{}`", line.trim())).collect()
+    let is_orphan = |line: &&str| {
+        let Some(rest) = line.trim_start().strip_prefix(concat!("#[", "ignore")) else { return false };
+        !rest.strip_prefix(" = \"").and_then(|rest| rest.strip_suffix("\"]")).is_some_and(is_valid)
+    };
+    let lines = source.text.lines().filter(is_orphan);
+    lines.map(|line| format!("expected `WHY: .ci/run STEP` or `manual: WHY` in `{}`", line.trim())).collect()
 }
 
 #[test]
-fn every_ignored_test_says_why() {
-    let bare = concat!("#[", "ignore]");
-    let empty = concat!("#[", "ignore = \"\"]");
-    let with_reason = concat!("#[", "ignore = \"needs root\"]");
-    assert_rule_holds(
-        ignore_needs_reason,
-        &["src", "crates", "tests"],
-        &[("a.rs", bare), ("a.rs", empty)],
-        &[("a.rs", with_reason)],
-    );
+fn every_ignored_test_says_why_and_names_its_step() {
+    let bad = [
+        ("a.rs", concat!("#[", "ignore]")),
+        ("a.rs", concat!("#[", "ignore = \"needs root\"]")),
+        ("a.rs", concat!("#[", "ignore = \"needs root: .ci/run missing\"]")),
+        ("a.rs", concat!("#[", "ignore = \": .ci/run root\"]")),
+        ("a.rs", concat!("#[", "ignore = \"manual: \"]")),
+    ];
+    let good = [
+        ("a.rs", concat!("#[", "ignore = \"needs root: .ci/run root\"]")),
+        ("a.rs", concat!("#[", "ignore = \"manual: needs a GPU\"]")),
+    ];
+    assert_rule_holds(ignore_names_a_step, &["src", "crates", "tests"], &bad, &good);
 }
 
 fn no_sleep(source: &SourceFile) -> Vec<String> {
