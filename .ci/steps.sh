@@ -341,7 +341,7 @@ simulations() {
     cargo test --profile sim --test simulation
     # This checks only the command. The tests run the same seeds and many more.
     build_optimised
-    target/sim/node simulate --seeds 1000000 --within 1
+    target/sim/node tool simulate --seeds 1000000 --within 1
 }
 
 models() {

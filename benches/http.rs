@@ -105,7 +105,7 @@ fn measure(options: &BenchOptions, path: &Path, task: &'static str, one_core: bo
     }
     if task.contains("token") {
         arguments.extend(["--secret-file", &secret]);
-        let token = output(Command::new(path).args(["token", "--secret-file", &secret, "--role", "client"]))?;
+        let token = output(Command::new(path).args(["admin", "token", "--secret-file", &secret, "--role", "client"]))?;
         authorization = format!("Authorization: Bearer {}\r\n", token.trim());
     }
     let call = format!(

@@ -79,7 +79,7 @@ impl LoadToolBench<'_> {
     /// Runs the load tool for the duration of this many rounds, and returns its report.
     fn run_load_tool(&self, rounds: u32, line: &str) -> Result<Value, BenchError> {
         let line = format!(
-            "load --json --timeout 60 --duration {} {line}",
+            "tool load --json --timeout 60 --duration {} {line}",
             (self.options.round_duration(0.05) * rounds).as_secs_f64()
         );
         Ok(serde_json::from_str(&output(Command::new(&self.node).args(line.split(' ')))?)?)

@@ -68,7 +68,7 @@ fn sweep(options: &BenchOptions, node: &Path, targets: &mut Targets) -> Result<V
         r#"master; head -c {megabytes}MB /dev/urandom >data
         for n in $(seq {WORKERS}); do
             "$NODE" worker --master $NODE_TO --name w$n --port 0 --slots 2 --allow-exec --log-level error &
-            await sh -c '"$NODE" workers | grep "w$0 .*shell"' $n
+            await sh -c '"$NODE" member ls --local | grep "w$0 .*shell"' $n
         done
         sent() {{ awk '$1 == "lo:" {{ print $10 }}' /proc/net/dev; }}
         before=$(sent)
@@ -91,7 +91,7 @@ fn client(options: &BenchOptions, node: &Path, targets: &mut Targets) -> Result<
             peak=$now; sleep 0.02
         done
         wait $client; echo 0 ${peak:-0} >&3
-        "$NODE" batch b | grep "of $N ended""#;
+        "$NODE" batch show b | grep "of $N ended""#;
     let few = if options.smoke { 500 } else { 100_000 };
     let many = few * 10;
     let megabytes = |jobs: usize| run_script(node, jobs, SCRIPT).map(|kib| rounded(kib * 1024.0 / 1e6));

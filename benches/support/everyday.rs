@@ -73,7 +73,7 @@ const TASKS: [EverydayTask; 7] = [
         name: "list the jobs",
         check: "all_shown out",
         variants: &[
-            ("node", "node_failed", r#""$NODE" jobs --list >out"#),
+            ("node", "node_failed", r#""$NODE" job ls --local >out"#),
             ("pueue", "pueue_failed", "pueue status >out"),
         ],
     },
@@ -89,7 +89,7 @@ const TASKS: [EverydayTask; 7] = [
         name: "run and collect results",
         check: "all_done; all_shown --include stdout out",
         variants: &[
-            ("node", "farm; touch go", r#"seq $N | "$NODE" each --results out "$JOB""#),
+            ("node", "farm; touch go", r#"seq $N | "$NODE" each --output-dir out "$JOB""#),
             ("parallel", "touch go", r#"seq $N | parallel -j4 --results out "$JOB""#),
         ],
     },
@@ -115,8 +115,8 @@ const TASKS: [EverydayTask; 7] = [
         variants: &[
             (
                 "node",
-                r#"master; "$NODE" elect lock -- sh -c "$SLOW" & await test -e started"#,
-                r#""$NODE" elect lock --wait 0.2 -- true || { test $? -gt 2; >refused; }"#,
+                r#"master; "$NODE" lock run lock -- sh -c "$SLOW" & await test -e started"#,
+                r#""$NODE" lock run lock --within 0.2 -- true || { test $? -gt 2; >refused; }"#,
             ),
             ("flock", r#"flock lock sh -c "$SLOW" & await test -e started"#, "flock -w 0.2 lock true || >refused"),
         ],
@@ -127,7 +127,7 @@ const TASKS: [EverydayTask; 7] = [
         variants: &[
             (
                 "node",
-                r#"master; next_minute; "$NODE" elect t --at $(date -ud @$due +%R) --zone UTC -- sh -c 'echo >ran' &"#,
+                r#"master; next_minute; "$NODE" schedule run t --at $(date -ud @$due +%R) --zone UTC -- sh -c 'echo >ran' &"#,
                 "began=$due; read <ran",
             ),
             (

@@ -66,9 +66,9 @@ class Lab:
         if any(process.poll() is not None for process in self.processes):
             logs = [log.read_text()[-300:] for log in Path().glob(f"{self.name}*.log")]
             raise RuntimeError(f"a node of {self.name} has ended: {logs}")
-        command = self.begin("workers")
+        command = self.begin("member", "ls", "--local")
         lines = command.communicate(timeout=LONGEST)[0].splitlines()
-        return command.returncode == 0 and sum("shell" in line for line in lines) == count
+        return command.returncode == 0 and sum(" worker " in line and "shell" in line for line in lines) == count
 
     def restart_master(self) -> None:
         self.processes[0].terminate()

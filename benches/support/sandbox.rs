@@ -18,7 +18,7 @@ lend() {
     "$NODE" admin secret secret
     "$NODE" admin token --secret-file secret --role neighbour --method shell.run $2 >token
     "$NODE" master --port $DESK --secret-file secret --cpu-threshold 0 --log-level error &
-    await "$NODE" jobs --to 127.0.0.1:$DESK --secret-file secret
+    await "$NODE" job ls --local --summary --to 127.0.0.1:$DESK --secret-file secret
     "$NODE" worker --master 127.0.0.1:$DESK --secret-file secret --slots $1 --allow-exec --grace 0 --log-level error &
     NODE_NEIGHBOUR=127.0.0.1:$DESK,token-file=token master
     "$NODE" submit --wait=60 shell.run -- true

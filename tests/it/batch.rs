@@ -52,7 +52,12 @@ impl CliFixture {
     }
 
     pub(super) fn jobs(&self, filters: &str) -> Vec<Value> {
-        let pages = self.node(&format!("jobs --list --json {filters}"));
+        let output = self.run(&words(&format!("job ls --local --json {filters}")), b"");
+        // A batch or queue without jobs does not exist.
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let is_unknown = errors.contains("no batch `") || errors.contains("no queue `");
+        assert!(output.status.success() || is_unknown, "{filters}: {output:?}");
+        let pages = String::from_utf8(output.stdout).unwrap();
         let jobs = |line| serde_json::from_str::<Value>(line).unwrap()["JOBS"].as_array().unwrap().clone();
         pages.lines().flat_map(jobs).collect()
     }
@@ -133,17 +138,17 @@ fn failed_jobs_are_named_retried_and_collected() {
     let fixture = CliFixture::new(&["--keep-results", "1"]);
     let _worker = fixture.worker("2");
     fixture.touch("a");
-    let each = "each --batch b --results out 'echo {} | tee -a ran; echo oh >&2; test -e {} || exit 3'";
+    let each = "each --batch b --output-dir out 'echo {} | tee -a ran; echo oh >&2; test -e {} || exit 3'";
     assert_contains(&fixture.exits(1, each, "a\nb\n\nc\n").1, "node batch retry b --failed");
     let id = fixture.id("--batch b --status nok");
     let files = || ["stdout", "stderr", "exit", "status"].map(|file| fixture.read(&format!("out/{id}/{file}")));
     assert_eq!(files(), ["b\n", "oh\n", "3\n", "NOK: exit status 3\n"]);
-    assert_contains(&fixture.node("batch b"), "3 of 3 ended");
+    assert_contains(&fixture.node("batch show b"), "3 of 3 ended");
     fixture.touch("b");
     assert_contains(&fixture.exits(1, "batch retry b --failed --wait", "").0, "2 queued again");
     fixture.touch("c");
     assert_contains(&fixture.node("batch retry b --failed --wait"), "1 queued again");
-    fixture.node("batch results b --dir out");
+    fixture.node("batch results b --output-dir out");
     assert_eq!(files(), ["b\n", "oh\n", "0\n", "OK\n"]);
     assert_eq!(["a", "b", "c"].map(|name| fixture.read("ran").matches(name).count()), [1, 2, 3]);
     assert_eq!(fixture.node("batch results b"), "a\nb\nc\n");
@@ -156,7 +161,7 @@ fn long_outputs_are_complete_and_unmixed() {
     let one: String = (1..=30_000).map(|n| format!("{n}\n")).collect();
     assert!(fixture.exits(0, "each --batch b seq", "30000\n30000\n").0 == one.repeat(2));
     fixture.node("submit --batch c shell.run -- sh -c 'seq 30000 >&2'");
-    fixture.node("batch results c --dir out --wait");
+    fixture.node("batch results c --output-dir out --wait");
     assert!(fixture.read(&format!("out/{}/stderr", fixture.id("--batch c"))) == one);
 }
 
@@ -166,12 +171,12 @@ fn a_batch_of_many_pages_is_cancelled_and_others_stay() {
     let fixture = CliFixture::new(&[]);
     let file = "{\"SERVICE\":\"a\"}\n".repeat(1500) + r#"{"SERVICE":"a","BATCH":"other","QUEUE":"q"}"#;
     fixture.exits(0, "submit --file - --batch big", &file);
-    assert_contains(&fixture.exits(6, "batch big --wait=0", "").0, "0 of 1500 ended");
+    assert_contains(&fixture.exits(6, "batch show big --wait=0", "").0, "0 of 1500 ended");
     assert_eq!(fixture.node("batch cancel big"), "1500 cancelled\n");
     assert_eq!((fixture.master.count("QUEUED"), fixture.jobs("--queue q").len()), (1, 1));
     assert_contains(&fixture.node("batch ls"), "big 1500");
     assert_contains(&fixture.exits(6, "batch results other", "").1, "1 have not finished");
-    fixture.exits(1, "batch big --wait", "");
+    fixture.exits(1, "batch show big --wait", "");
 }
 
 #[test]
@@ -209,10 +214,10 @@ fn records_are_filtered_and_survive_a_crash() {
     for key in ["PARAMS", "EXIT", "DURATION_MS", "WORKER_UUID", "BATCH", "RESULT"] {
         assert!(!before[key].is_null() && before[key] == after[key], "{key}: {before} became {after}");
     }
-    assert_contains(&fixture.node("jobs --list"), "3 sleep 0.05; exit 3");
-    assert_contains(&fixture.node("jobs --queue q"), "[1]");
+    assert_contains(&fixture.node("job ls --local"), "3 sleep 0.05; exit 3");
+    assert_contains(&fixture.node("job ls --local --queue q"), "[1]");
     // The output keeps all keys of the JOBS answer, for scripts that parse it.
-    let page: Value = serde_json::from_str(&fixture.node("jobs --list --json")).unwrap();
+    let page: Value = serde_json::from_str(&fixture.node("job ls --local --json")).unwrap();
     let plain = fixture.master.ask(&json!({"TASK": "JOBS", "LIST": true}));
     for at in ["", "/JOBS/0", "/JOBS/1"] {
         for key in plain.pointer(at).unwrap().as_object().unwrap().keys() {
@@ -235,11 +240,11 @@ fn why_remembers_what_a_finished_job_waited_for() {
 #[test]
 fn queues_share_a_worker_by_their_weights() {
     let fixture = CliFixture::new(&[]);
-    fixture.node("queue late --weight 3");
+    fixture.node("queue set late --weight 3");
     fixture.exits(0, "each --detach --batch early 'printf {} >>order'", &"e\n".repeat(30));
     fixture.exits(0, "each --detach --queue late 'printf {} >>order'", &"l\n".repeat(15));
     let _worker = fixture.worker("1");
-    fixture.node("batch early --wait");
+    fixture.node("batch show early --wait");
     let order = fixture.read("order");
     assert!((11..=13).contains(&order[..16].matches('l').count()), "{order}");
 }
@@ -248,13 +253,13 @@ fn queues_share_a_worker_by_their_weights() {
 fn a_limit_holds_jobs_back_until_it_is_lifted() {
     let fixture = CliFixture::new(&[]);
     let _worker = fixture.worker("4");
-    fixture.node("queue q --limit 1");
-    assert_contains(&fixture.node("queue q --weight 2"), "q 2 1");
+    fixture.node("queue set q --limit 1");
+    assert_contains(&fixture.node("queue set q --weight 2"), "q 2 1");
     fixture.exits(0, "submit --file - --queue q", &"{\"SERVICE\":\"sleep\",\"PARAMS\":{\"ms\":60000}}\n".repeat(3));
     wait_until("a job to run", || fixture.master.count("RUNNING") > 0);
     fixture.node("submit --wait system.echo 1");
-    assert_contains(&fixture.node("jobs"), "q 2 1 2 1");
+    assert_contains(&fixture.node("job ls --local --summary"), "q 2 1 2 1");
     assert_contains(&fixture.node(&format!("why {}", fixture.id("--status queued"))), "limit");
-    fixture.node("queue q --limit none");
+    fixture.node("queue set q --limit none");
     wait_until("all jobs to run", || fixture.master.count("RUNNING") == 3);
 }

@@ -64,7 +64,7 @@ impl DemoProcess {
     fn with_default_timeout(args: &[&str]) -> DemoProcess {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().to_str().expect("plain letters").to_owned();
-        let all = ["cluster", "--keep-dir", &path].into_iter().chain(args.iter().copied());
+        let all = ["tool", "cluster", "--output-dir", &path].into_iter().chain(args.iter().copied());
         let permit = ClusterPermit::wait();
         DemoProcess { process: TestProcess::spawn(&mut command(all)), dir, _permit: permit }
     }
@@ -379,8 +379,8 @@ fn loans_are_listed_and_followed() {
     let seen =
         |output: &CapturedOutput, parts: &[&str]| wait_within(LONG, &format!("{parts:?}"), || line_with(output, parts));
     // Start following before the master exists. The command retries until it does.
-    let follow = TestProcess::spawn(&mut command(["loans", &address, "--follow"]));
-    let json = TestProcess::spawn(&mut command(["loans", &address, "--follow", "--output", "json"]));
+    let follow = TestProcess::spawn(&mut command(["loan", "ls", "--local", &address, "--follow"]));
+    let json = TestProcess::spawn(&mut command(["loan", "ls", "--local", &address, "--follow", "--json"]));
     seen(&follow.stdout, &["nothing is listening", "retrying"]);
     seen(&json.stderr, &["nothing is listening", "retrying"]);
     let owner = TestMaster::start(&["--name", "owner", "--keep", "0", "--lending", "threshold"]);
@@ -397,7 +397,7 @@ fn loans_are_listed_and_followed() {
     let jobs: Vec<String> = (0..8).map(|_| borrower.submit("sleep", 600_000.into())).collect();
     seen(&follow.stdout, &["LOAN_ASKED", "[local 2, lent 0, borrowed "]);
     seen(&follow.stdout, &["WORKER_BORROWED", "borrowed 1]"]);
-    let list = run(["loans", &address]);
+    let list = run(["loan", "ls", "--local", &address]);
     let text = String::from_utf8(list.stdout).expect("text");
     assert!(text.starts_with("local 2, lent 0, borrowed 1\n") && text.contains("ACTIVE"), "{text}");
     let line = seen(&json.stdout, &["\"worker_borrowed\"", "\"borrowed\":1"]);
@@ -416,16 +416,16 @@ fn loans_are_listed_and_followed() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn invalid_options_are_refused_before_anything_is_started() {
     for (args, code, what) in [
-        (&["cluster", "--kill", "m3@1"][..], 2, "expected m1 to m2 or w1 to w6"),
-        (&["cluster", "--kill", "m1"], 2, "NAME@SECONDS"),
-        (&["loans", "127.0.0.1:1"], 1, "nothing is listening"),
+        (&["tool", "cluster", "--kill", "m3@1"][..], 2, "expected m1 to m2 or w1 to w6"),
+        (&["tool", "cluster", "--kill", "m1"], 2, "NAME@SECONDS"),
+        (&["loan", "ls", "--local", "127.0.0.1:1"], 1, "nothing is listening"),
     ] {
         fails(args, code, what);
     }
     let full = tempfile::tempdir().expect("a directory");
     fs::write(full.path().join("x"), "").expect("a file");
-    exits(2, &mut command(["cluster", "--keep-dir", full.path().to_str().expect("plain letters")]));
+    exits(2, &mut command(["tool", "cluster", "--output-dir", full.path().to_str().expect("plain letters")]));
     let taken = crate::support::NodeProcess::start(&[]);
-    let (printed, error) = exits(3, &mut command(["cluster", "--port", &taken.port.to_string()]));
+    let (printed, error) = exits(3, &mut command(["tool", "cluster", "--port", &taken.port.to_string()]));
     assert!(printed.is_empty() && error.contains(&format!("m1: port {} is in use", taken.port)), "{printed}{error}");
 }

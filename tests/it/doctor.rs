@@ -71,7 +71,7 @@ fn lost_packets_are_named() {
         [(1399, "udp OK", "full-size"), (1200, "udp PROBLEM", "MTU"), (0, "udp PROBLEM", "no answer")]
     {
         tap.state().max_bytes = max_bytes;
-        finds(&site, &format!("{} --patience 2", tap.node.address()), kind, text);
+        finds(&site, &format!("{} --timeout 2", tap.node.address()), kind, text);
     }
     let peer = site.node(&format!("--peer {}", tap.address));
     finds(&site, &format!("{} --peers 0", peer.address()), "udp WARNING", "only over TCP");
@@ -101,7 +101,7 @@ fn a_node_without_udp_says_why() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn different_secrets_are_named() {
     let site = SecuredDir::new();
-    site.ok("secret other");
+    site.ok("admin secret other");
     let peer = site.node("--secret-file other");
     let node = site.node(&format!("--secret-file secret --peer {}", peer.address()));
     finds(&site, &format!("{} --secret-file secret", node.address()), "secret PROBLEM", "the same --secret-file");
@@ -132,7 +132,7 @@ fn silent_peers_are_checked_concurrently() {
     let node = site.node(&silent.each_ref().map(|it| format!("--peer {}", it.local_addr().unwrap())).join(" "));
     // If the peers were checked one after the other, only three would fit into the time limit.
     wait_until("all are named", || {
-        let output = site.command(&format!("doctor {} --patience 2", node.address())).output().unwrap();
+        let output = site.command(&format!("doctor {} --timeout 2", node.address())).output().unwrap();
         String::from_utf8_lossy(&output.stdout).matches("not suspended or overloaded").count() == 8
     });
 }
@@ -155,5 +155,5 @@ fn a_wrong_registry_is_named_and_an_endless_one_does_not_hold_up_the_report() {
     let peer = site.node("");
     finds(&site, &listing(peer.address(), false).address(), "tcp PROBLEM", "another node answers");
     let endless = listing(peer.address(), true);
-    finds(&site, &format!("{} --patience 0.5", endless.address()), "time PROBLEM", "--timeout");
+    finds(&site, &format!("{} --timeout 0.5", endless.address()), "time PROBLEM", "--timeout");
 }

@@ -98,7 +98,7 @@ fn a_halt_starts_no_further_job_and_now_also_ends_the_running_ones() {
     let fixture = CliFixture::new(&[]);
     let _worker = fixture.worker("2");
     fixture.exits(0, "each --batch now --halt now,success=1 sleep ::: 600 0 600 600", "");
-    assert_contains(&fixture.node("batch now"), "(1 OK, 3 cancelled)");
+    assert_contains(&fixture.node("batch show now"), "(1 OK, 3 cancelled)");
 
     // Job 1 fails as soon as job 2 is running. The other jobs run until the test lets them finish.
     let line = "each --batch soon --halt soon,fail=1 \
@@ -108,7 +108,7 @@ fn a_halt_starts_no_further_job_and_now_also_ends_the_running_ones() {
     fixture.touch("go");
     assert_eq!(each.wait().0.code(), Some(1));
     let count = |status: &str| fixture.jobs(&format!("--batch soon --status {status}")).len();
-    assert!(count("nok") == 1 && count("ok") >= 1 && count("cancelled") >= 6, "{}", fixture.node("batch soon"));
+    assert!(count("nok") == 1 && count("ok") >= 1 && count("cancelled") >= 6, "{}", fixture.node("batch show soon"));
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn jobs_with_inputs_run_in_their_own_directories_and_continue_until_an_input_cha
     let here = fixture.directory.path();
     fs::create_dir(here.join("data")).unwrap();
     fs::write(here.join("data/a"), "one\n").unwrap();
-    let line = "each --batch b --input data --results data/out 'cat data/a > {}'";
+    let line = "each --batch b --input data --output-dir data/out 'cat data/a > {}'";
     let interrupt = || {
         let before = fixture.master.count("OK");
         let (mut each, _input) = start(&fixture, line, "x\n");

@@ -48,7 +48,7 @@ fn the_history_survives_a_stop_a_kill_and_damage_but_not_fresh() {
     master.node.process.signal(Signal::TERM);
     master.node.process.wait();
     master.crash();
-    let [out, err] = history(&master, &["--worker", "w1", "--service", "sleep", "--state", "nok"]);
+    let [out, err] = history(&master, &["--worker", "w1", "--service", "sleep", "--status", "nok"]);
     assert!(out.contains(&format!("{failed}: sleep.run failed on w1")) && err.is_empty(), "{out}{err}");
     assert_eq!(entries(&master, json!({"STATE": "STOPPING"}))[0]["DETAIL"], "alpha is shutting down");
 

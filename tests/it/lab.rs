@@ -221,5 +221,5 @@ fn revoking_a_master_gives_everybody_else_a_new_secret() {
     for account in [&alpha, &beta, &worker] {
         account.until("node submit --wait --needs far -- true");
     }
-    assert!(!alpha.ok("node member group").contains("gamma"));
+    assert!(!alpha.ok("node tool send ELECT").contains("gamma"));
 }

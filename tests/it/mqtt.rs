@@ -332,7 +332,7 @@ fn messages_that_the_broker_refuses_are_named_and_hold_up_no_others() {
 fn tls_and_passwords_work_on_a_protected_master_and_mistakes_are_explained() {
     let site = SecuredDir::new();
     let port = free_port();
-    site.ok("cert --dir other");
+    site.ok("admin cert --output-dir other");
     succeeds(Command::new("mosquitto_passwd").args(["-c", "-b"]).arg(site.path("users")).args(["farm", "s3same"]));
     fs::write(site.path("right"), "s3same\n").unwrap();
     fs::write(site.path("wrong"), "s3samy\n").unwrap();

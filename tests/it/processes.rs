@@ -92,10 +92,10 @@ fn a_cancelled_job_has_its_grace_time_and_keeps_what_it_printed() {
     let farm = ExecFarm::start();
     let job = farm.submit(&farm.wrapper("0.2", "echo before; echo ready > ready; exec sleep 1000"));
     farm.line_of("ready");
-    farm.master.node.ok(&format!("cancel {job}"));
+    farm.master.node.ok(&format!("job cancel {job}"));
     farm.line_of("saved");
     wait_until("the output", || farm.stdout_of(&job) == "before\n");
-    assert!(exits(1, &mut farm.master.node.command(&format!("result {job}"))).0.contains("before"));
+    assert!(exits(1, &mut farm.master.node.command(&format!("job show {job}"))).0.contains("before"));
 }
 
 #[test]
@@ -157,19 +157,20 @@ fn commands_share_a_watchdog_and_its_death_ends_only_its_command() {
 #[ignore = "takes 10 s or more: .ci/run ignored"]
 fn an_instance_has_its_grace_time_even_if_that_is_longer_than_its_lease() {
     let farm = ExecFarm::start();
-    succeeds(&mut farm.command("run app --lease 5", &farm.wrapper("5", "sleep 1000")));
+    succeeds(&mut farm.command("app run app --lease 5", &farm.wrapper("5", "sleep 1000")));
     farm.line_of("saver");
-    farm.master.node.ok("stop app");
+    farm.master.node.ok("app rm app");
     assert_eq!(farm.line_of("saved"), "saved");
 }
 
 #[test]
-fn term_for_elect_reaches_everything_below_a_script_and_the_lease_is_held_until_all_has_ended() {
+fn term_for_lock_run_reaches_everything_below_a_script_and_the_lease_is_held_until_all_has_ended() {
     let farm = ExecFarm::start();
-    let mut elect = TestProcess::spawn(&mut farm.command("elect job --ttl 60s", &farm.wrapper("0.5", "sleep 1000")));
+    let mut holder =
+        TestProcess::spawn(&mut farm.command("lock run job --ttl 60s", &farm.wrapper("0.5", "sleep 1000")));
     farm.line_of("saver");
-    elect.signal(Signal::TERM);
-    assert_eq!(elect.wait().0.code(), Some(143));
+    holder.signal(Signal::TERM);
+    assert_eq!(holder.wait().0.code(), Some(143));
     assert!(farm.site.path("saved").exists());
 }
 
@@ -210,7 +211,7 @@ fn each_record_has_the_cpu_time_and_peak_memory_of_its_own_command_across_a_rest
     assert!(small_cpu < large_cpu && small_cpu < 300, "{large_cpu} and {small_cpu} ms");
     farm.master.crash();
     assert_eq!(usage_of(&farm, &large), (large_cpu, large_memory));
-    let list = farm.master.node.ok("jobs --list");
+    let list = farm.master.node.ok("job ls --local");
     assert!(list.contains("CPU     MEMORY") && list.contains("≥ ") && list.contains(" MiB"), "{list}");
 }
 

@@ -38,7 +38,7 @@ impl AppHosts {
         hosts.workers = (0..HOSTS).map(|host| hosts.worker(host)).collect();
         for host in 0..HOSTS {
             let shows = |line, text| hosts.ask(host, line).is_some_and(|it| it.contains(text));
-            let is_up = || shows("members", "1 spare") && shows("workers", "shell");
+            let is_up = || shows("member ls", "1 spare") && shows("tool send WORKERS", "shell");
             wait_within(LONG_DEADLINE, "a group of three with its workers", || is_up().then_some(()));
         }
         hosts
@@ -80,7 +80,7 @@ impl AppHosts {
     /// the instances.
     fn settled(&self, host: usize, what: &str, is_good: impl Fn(&[Value]) -> bool) -> Vec<Value> {
         wait_within(LONG_DEADLINE, what, || {
-            let pages: Vec<Value> = self.ask(host, "ps --json")?.lines().flat_map(serde_json::from_str).collect();
+            let pages: Vec<Value> = self.ask(host, "app ls --json")?.lines().flat_map(serde_json::from_str).collect();
             let apps: Vec<&Value> = pages.iter().filter_map(|page| page["SERVICES"].as_array()).flatten().collect();
             let instances = apps.iter().filter_map(|app| app["INSTANCES"].as_array()).flatten();
             let instances: Vec<Value> = instances.cloned().collect();
@@ -91,7 +91,7 @@ impl AppHosts {
     /// Starts three instances of `web`, and a proxy that uses the first master as its registry. Returns the proxy and
     /// its port.
     fn web(&self, options: &str) -> (TestProcess, u16) {
-        let line = format!("run web --copies 3 --health /health {options} -- {PROGRAM} webserver");
+        let line = format!("app run web --instances 3 --health /health {options} -- {PROGRAM} tool webserver");
         self.ask(0, &line).expect("the service starts");
         let line =
             format!("proxy --port 0 --secret-file secret --service web --registry {}", self.machines[0].address());
@@ -158,7 +158,7 @@ fn after_all_workers_restart_the_instances_move_back_to_three_hosts_without_a_lo
     workers.iter_mut().for_each(TestProcess::kill);
     workers[0] = hosts.worker(0);
     hosts.settled(0, "all instances on the first worker", |all| field(all, "ON") == ["\"w0\"".to_owned()].into());
-    assert!(hosts.ask(0, "ps").unwrap().contains("web: warning: all instances are on one machine"));
+    assert!(hosts.ask(0, "app ls").unwrap().contains("web: warning: all instances are on one machine"));
     under_load(&hosts.machines[HOSTS], port, || {
         (1..HOSTS).for_each(|host| workers[host] = hosts.worker(host));
         hosts.settled(0, "three instances on three hosts", is_spread);
@@ -171,9 +171,9 @@ fn a_hundred_apps_recover_from_a_killed_leader_and_a_killed_worker() {
     let mut hosts = AppHosts::on(machines_alone(HOSTS + 1));
     let app = |nth| format!("[services.s{nth}]\ncommand = ['sleep', '600']\nkeep-running = {}\n", nth % 2 == 0);
     std::fs::write(hosts.site.path("fleet.toml"), (0..100).map(app).collect::<String>()).unwrap();
-    let mut apply = hosts.command(&format!("apply fleet.toml --to {}", hosts.machines[0].address()));
+    let mut apply = hosts.command(&format!("app apply fleet.toml --to {}", hosts.machines[0].address()));
     hosts.machines[HOSTS].within(|| succeeds(&mut apply));
-    let leads = |host: &usize| hosts.ask(*host, "members --json").unwrap().contains(r#""STATE":"LEADER""#);
+    let leads = |host: &usize| hosts.ask(*host, "tool send ELECT").unwrap().contains(r#""STATE":"LEADER""#);
     let leader = (0..HOSTS).find(leads).expect("a leader");
     let killed = Instant::now();
     hosts.masters[leader].kill();
@@ -190,7 +190,7 @@ fn a_worker_leaves_a_master_that_is_cut_off_before_its_instance_stops() {
     let mut hosts = AppHosts::start();
     // This worker is on the operator's machine, and so reaches all masters during the cut.
     hosts.workers = vec![hosts.spawn(HOSTS, &format!("worker --master {} --allow-exec", hosts.machines[0].address()))];
-    hosts.ask(1, "run web --detach -- sleep 600").expect("the service is stored");
+    hosts.ask(1, "app run web --detach -- sleep 600").expect("the service is stored");
     let before = hosts.settled(1, "the instance", |all| all.len() == 1);
     hosts.machines[0].add_input_rule(&format!("ip saddr != {} drop", hosts.machines[HOSTS].ip));
     let has_left = || hosts.workers[0].stderr.text().contains("lost contact with the majority of its group");

@@ -107,7 +107,7 @@ impl ThreeLabs {
 
     /// The workers that have run the jobs of a batch.
     fn workers_of(&self, batch: &str) -> Vec<String> {
-        let pages = self.run_script(&format!("node jobs --batch {batch} --json"));
+        let pages = self.run_script(&format!("node job ls --local --batch {batch} --json"));
         let pages = serde_json::Deserializer::from_str(&pages).into_iter::<Value>().map(Result::unwrap);
         let jobs = pages.flat_map(|page| page["JOBS"].as_array().unwrap().clone());
         let names: BTreeSet<String> = jobs.filter_map(|job| Some(job["WORKER_NAME"].as_str()?.to_owned())).collect();
@@ -189,9 +189,9 @@ fn a_pipeline_continues_without_the_laptop_and_across_a_restart_of_its_master() 
     labs.masters.push(labs.master(0));
     fs::write(labs.site.path("hall/go"), "").unwrap();
 
-    let has_ended = || labs.run_script("node batch total || true").contains("(1 OK)").then_some(());
+    let has_ended = || labs.run_script("node batch show total || true").contains("(1 OK)").then_some(());
     wait_within(LONG_DEADLINE, "the last job of the pipeline", has_ended);
-    let total = labs.run_script("node batch results total --dir out >&2; echo $(($(cat out/*/files/total)))");
+    let total = labs.run_script("node batch results total --output-dir out >&2; echo $(($(cat out/*/files/total)))");
     assert_eq!(total.trim(), "720600");
     assert_eq!(labs.workers_of("sums"), ["w0", "w1", "w2"]);
 }
@@ -206,7 +206,7 @@ fn jobs_of_four_slots_and_of_one_never_overbook_a_worker() {
     labs.run_script(
         "node each --detach --batch small --input work.sh 'sh work.sh 1' ::: 1..48
         node each --batch large --slots 4 --input work.sh 'sh work.sh 4' ::: 1..12
-        node batch small --wait",
+        node batch show small --wait",
     );
 
     let mut started = 0;

@@ -51,10 +51,10 @@ impl LongLivedCluster {
     fn new() -> LongLivedCluster {
         let site = SecuredDir::new();
         let (_switch, machines) = machines(3);
-        site.ok("secret seal.key");
+        site.ok("admin secret seal.key");
         fs::write(site.path("job.sh"), SCRIPT).unwrap();
         for (nth, machine) in machines.iter().enumerate() {
-            site.ok(&format!("cert m{nth},{}", machine.ip));
+            site.ok(&format!("admin cert m{nth},{}", machine.ip));
         }
         let jobs = Vec::new();
         let mut cluster = LongLivedCluster {
@@ -119,7 +119,7 @@ impl LongLivedCluster {
 
     fn wait_for_group(&self) {
         let is_whole = |nth| {
-            let members = self.run(nth, "members", "");
+            let members = self.run(nth, "member ls", "");
             members.contains("1 spare") && members.matches("ALIVE").count() == 3
         };
         wait_within(LONG_DEADLINE, "a group of three", || (0..3).all(is_whole).then_some(()));
@@ -153,7 +153,7 @@ impl LongLivedCluster {
         fs::write(self.site.path(&format!("{round}.go")), "").unwrap();
         self.wait_for_group();
         for job in &self.jobs {
-            self.run(job.home, "result", &format!("{} --wait=10 --save output", job.id));
+            self.run(job.home, "job show", &format!("{} --wait=10 --output output", job.id));
             assert_eq!(fs::read_to_string(self.site.path("output")).unwrap(), job.text.to_uppercase(), "{}", job.id);
         }
         let starts = self.starts();
@@ -167,7 +167,7 @@ impl LongLivedCluster {
     }
 
     fn restore(&self, nth: usize) {
-        self.site.ok(&format!("restore m{nth}.tar --data-dir m{nth}"));
+        self.site.ok(&format!("admin restore m{nth}.tar --data-dir m{nth}"));
     }
 }
 
@@ -207,7 +207,7 @@ fn a_cluster_loses_no_job_and_repeats_no_attempt_number_through_a_year_of_events
     });
 
     cluster.run_round("one-restored", |cluster| {
-        cluster.run(1, "backup", "m1.tar");
+        cluster.run(1, "admin backup", "m1.tar");
         cluster.submit("one-restored", 1, 2);
         cluster.lose_disk(1);
         cluster.restore(1);
@@ -220,21 +220,21 @@ fn a_cluster_loses_no_job_and_repeats_no_attempt_number_through_a_year_of_events
 
     cluster.site.token("token", "--role client");
     cluster.run_round("all-restored", |cluster| {
-        cluster.run(0, "backup", "m0.tar");
-        cluster.run(1, "backup", "m1.tar");
+        cluster.run(0, "admin backup", "m0.tar");
+        cluster.run(1, "admin backup", "m1.tar");
         // Only the last backup contains these jobs.
         cluster.submit("all-restored", 2, 1);
-        cluster.run(2, "set", "forget 777000");
-        assert!(cluster.run_as("--token-file token", 0, "jobs", "").status.success());
-        cluster.run(2, "token revoke", "token");
-        cluster.run(2, "backup", "m2.tar");
+        cluster.run(2, "setting set", "forget 777");
+        assert!(cluster.run_as("--token-file token", 0, "job ls --local --summary", "").status.success());
+        cluster.run(2, "admin revoke", "token");
+        cluster.run(2, "admin backup", "m2.tar");
         (0..3).for_each(|nth| cluster.lose_disk(nth));
         cluster.workers = Default::default();
         (0..3).for_each(|nth| cluster.restore(nth));
     });
     for nth in 0..3 {
-        assert!(cluster.run(nth, "get", "forget").contains("777"));
-        let refused = cluster.run_as("--token-file token", nth, "jobs", "");
+        assert!(cluster.run(nth, "setting ls", "forget").contains("777"));
+        let refused = cluster.run_as("--token-file token", nth, "job ls --local --summary", "");
         assert!(String::from_utf8_lossy(&refused.stderr).contains("revoked"), "{refused:?}");
     }
 

@@ -412,14 +412,14 @@ fn the_readme_the_examples_and_the_lessons_run_in_order_in_one_home() {
 #[test]
 fn commands_are_extracted_and_numbers_are_masked() {
     let page = "```sh\n# only a comment\nnode demo\n```\n\n<!-- untested: needs two machines -->\n```sh\nnode x\n```\ntext\n\
-                ```console\n$ node jobs\nQUEUED  1\n\n$ node y\n```\n";
+                ```console\n$ node job ls\nQUEUED  1\n\n$ node y\n```\n";
     let shown = |line, command: &str, prints: Option<&[&str]>| DocumentedCommand {
         line,
         command: command.to_owned(),
         prints: prints.map(|lines| lines.iter().map(|line| (*line).to_owned()).collect()),
     };
     let expected =
-        [shown(3, "node demo", None), shown(12, "node jobs", Some(&["QUEUED  1"])), shown(15, "node y", Some(&[]))];
+        [shown(3, "node demo", None), shown(12, "node job ls", Some(&["QUEUED  1"])), shown(15, "node y", Some(&[]))];
     assert_eq!(commands(page), expected);
     assert_eq!(masked("job 3fa9c1d2-1-0 of  alpha2"), "job #-#-# of alpha2");
     assert_ne!(masked("OK 5"), masked("NOK 5"));
@@ -427,7 +427,7 @@ fn commands_are_extracted_and_numbers_are_masked() {
         is_long_running("node --port 1") && is_long_running("node worker") && is_long_running("cargo run -- --port 1")
     );
     assert!(
-        !is_long_running("node jobs --to a:1")
+        !is_long_running("node job ls --to a:1")
             && !is_long_running("cargo run -- demo")
             && !is_long_running("echo --follow")
     );

@@ -17,13 +17,13 @@ fn a_listing_changes_nothing_and_blocks_nobody() {
         (0..1000).for_each(|_| drop(client.line()));
     }
     let started = Instant::now();
-    let listed = run(["jobs", "--list", "--json", "--to", &master.address()]);
+    let listed = run(["job", "ls", "--local", "--json", "--to", &master.address()]);
     assert!(listed.status.success(), "{listed:?}");
     let listing = AtomicBool::new(true);
     let slowest = AtomicU64::new(0);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            run(["jobs", "--list", "--json", "--to", &master.address()]);
+            run(["job", "ls", "--local", "--json", "--to", &master.address()]);
             listing.store(false, Ordering::Release);
         });
         let mut client = master.node.client();

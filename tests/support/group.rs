@@ -148,7 +148,7 @@ impl MasterGroup {
 
     /// Transfers the leadership to master `nth`, and waits until all running masters report it as the leader.
     pub(crate) fn hand_over_to(&self, nth: usize) {
-        let mut lead = command(["lead", &format!("m{nth}"), "--to", &self.address(nth)]);
+        let mut lead = command(["member", "lead", &format!("m{nth}"), "--to", &self.address(nth)]);
         wait_until("the leadership to be handed over", || {
             lead.output().expect("the program under test starts").status.success() && self.leader() == Some(nth)
         });

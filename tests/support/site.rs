@@ -15,8 +15,8 @@ pub(crate) struct SecuredDir(tempfile::TempDir);
 impl SecuredDir {
     pub(crate) fn new() -> SecuredDir {
         let site = SecuredDir(tempfile::tempdir().unwrap());
-        site.ok("secret secret");
-        site.ok("cert");
+        site.ok("admin secret secret");
+        site.ok("admin cert");
         site
     }
 
@@ -70,7 +70,7 @@ impl SecuredDir {
 
     /// Writes a new token to the file `name`.
     pub(crate) fn token(&self, name: &str, options: &str) -> String {
-        let token = self.ok(&format!("token --secret-file secret {options}"));
+        let token = self.ok(&format!("admin token --secret-file secret {options}"));
         fs::write(self.path(name), &token).unwrap();
         token.trim().to_owned()
     }

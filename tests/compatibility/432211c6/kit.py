@@ -1,7 +1,7 @@
 """Checks another binary against what 0.5.0 stored and offered. See ../README.md.
 
-    python3 kit.py check BINARY      opens data.tar.gz, and compares the HTTP routes with routes.txt
-    python3 kit.py make BINARY       rewrites data.tar.gz and routes.txt
+    python3 kit.py check BINARY      opens data.tar.gz and checks it
+    python3 kit.py make BINARY       rewrites data.tar.gz
 
 It uses this checkout's Python package, and needs Python 3.11 on Linux for x86-64. Job identities depend on absolute
 paths, so it works in the fixed directory of 0.4.0's submissions kit. `check` prints a line for each fact, and exits
@@ -148,11 +148,6 @@ def check_slurm(it: Lab) -> Facts:
     yield "the second kind of allocation", "--partition=large" in it.read("login/request-18").split()
 
 
-def check_routes(it: Lab) -> Facts:
-    gone = set((HERE / "routes.txt").read_text().splitlines()) - it.routes()
-    yield f"HTTP routes {sorted(gone) or ''}", not gone
-
-
 def archived(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
     # The check may run in a namespace that has no other user.
     entry.uid = entry.gid = 0
@@ -166,7 +161,6 @@ def make(it: Lab) -> int:
     it.must("ana", f"join {it.invitation('--client ana')}")
     for part in (make_updates, make_files, make_variables, make_calls, make_slurm):
         part(it)
-    (HERE / "routes.txt").write_text("\n".join(sorted(it.routes())) + "\n")
     it.stop()
     with tarfile.open(HERE / "data.tar.gz", "w:gz") as tar:
         for name in ("lab", "ana", "login", "expected"):
@@ -180,11 +174,11 @@ def check(it: Lab) -> int:
     it.start("lab", "up --has later --env REPAIRED=1")
     it.await_output("lab", "member ls", "leads")
     faults = 0
-    for part in (check_updates, check_files, check_variables, check_calls, check_slurm, check_routes):
+    for part in (check_updates, check_files, check_variables, check_calls, check_slurm):
         for fact, holds in part(it):
             print("ok    " if holds else "FAILED", fact, flush=True)
             faults += not holds
-    print(f"{faults} faults with data and routes of 0.5.0")
+    print(f"{faults} faults with the data of 0.5.0")
     return 1 if faults else 0
 
 

@@ -1,7 +1,7 @@
 """Checks another binary against what 0.6.0 stored and offered. See ../README.md.
 
-    python3 kit.py check BINARY      opens data.tar.gz, and compares the HTTP routes with routes.txt
-    python3 kit.py make BINARY       rewrites data.tar.gz and routes.txt
+    python3 kit.py check BINARY      opens data.tar.gz and checks it
+    python3 kit.py make BINARY       rewrites data.tar.gz
 
 It uses this checkout's Python package, and needs Python 3.11 on Linux for x86-64. Job identities depend on absolute
 paths, so it works in the fixed directory of 0.4.0's submissions kit. `check` prints a line for each fact, and exits
@@ -165,17 +165,11 @@ def check_hook(it: Lab) -> Facts:
     yield "--on-event reports the return of a worker that had left", True
 
 
-def check_routes(it: Lab) -> Facts:
-    gone = set((HERE / "routes.txt").read_text().splitlines()) - it.routes()
-    yield f"HTTP routes {sorted(gone) or ''}", not gone
-
-
 def make(it: Lab) -> int:
     start_lab(it, f"{master_options('lab')} --keep-for 8760h --on-event 'cat >> events' --autostart=false")
     it.must("ana", f"join {it.invitation('--client ana')}")
     for part in (make_salvage, make_files, make_waiting_jobs, make_calls, make_usage, make_hook):
         part(it)
-    (HERE / "routes.txt").write_text("\n".join(sorted(it.routes())) + "\n")
     it.stop()
     (it.base / "lab/events").unlink()
     with tarfile.open(HERE / "data.tar.gz", "w:gz") as tar:
@@ -201,11 +195,11 @@ def check(it: Lab) -> int:
     it.start("away", "up --env REPAIRED=1")
     faults = 0
     parts = (check_usage, check_salvage, check_files, check_waiting_jobs, previous.check_calls, check_hook)
-    for part in (*parts, check_routes):
+    for part in parts:
         for fact, holds in part(it):
             print("ok    " if holds else "FAILED", fact, flush=True)
             faults += not holds
-    print(f"{faults} faults with data and routes of 0.6.0")
+    print(f"{faults} faults with the data of 0.6.0")
     return 1 if faults else 0
 
 

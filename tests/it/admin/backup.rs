@@ -20,17 +20,17 @@ fn a_lone_master_is_restored_with_its_jobs_and_values_and_gives_out_new_ids() {
     let to = master.address();
     let place = master.directory().display().to_string();
     let saved = master.submit("sleep", json!({}));
-    site.ok(&format!("publish --to {to} colour green"));
-    site.ok(&format!("backup --to {to} saved.tar"));
+    site.ok(&format!("value set --to {to} colour green"));
+    site.ok(&format!("admin backup --to {to} saved.tar"));
     let mut ids = vec![saved.clone(), master.submit("sleep", json!({}))];
-    site.fails(&format!("restore saved.tar --data-dir {place}"), EXIT_STATE_IN_USE, "stop it first");
+    site.fails(&format!("admin restore saved.tar --data-dir {place}"), EXIT_STATE_IN_USE, "stop it first");
     for _ in 0..2 {
         master.node.process.kill();
-        assert!(site.ok(&format!("restore saved.tar --data-dir {place}")).contains("replaced-"));
+        assert!(site.ok(&format!("admin restore saved.tar --data-dir {place}")).contains("replaced-"));
         master.crash();
         assert_eq!(master.count("QUEUED"), 1);
         assert_eq!(master.ask(&json!({"TASK": "RESULT", "JOB_ID": saved}))["STATUS"], "QUEUED");
-        assert!(site.ok(&format!("read --to {to} colour")).contains("green"));
+        assert!(site.ok(&format!("value show --to {to} colour")).contains("green"));
         let id = master.submit("sleep", json!({}));
         assert!(!ids.contains(&id), "{id} is among {ids:?}");
         ids.push(id);
@@ -42,13 +42,13 @@ fn a_backup_that_fails_leaves_the_earlier_one_and_a_restore_names_a_bad_file() {
     let site = SecuredDir::new();
     fs::write(site.path("saved.tar"), "earlier").unwrap();
     let ephemeral = NodeProcess::start(&[]);
-    site.fails(&format!("backup --to {} saved.tar", ephemeral.address()), 1, "stores nothing");
+    site.fails(&format!("admin backup --to {} saved.tar", ephemeral.address()), 1, "stores nothing");
     let keys = TestSecret::new();
     let protected = TestMaster::start(&["--secret-file", &keys.path]);
     let token = keys.file("token", &keys.token(mutirao::TokenRole::Client, &[]));
-    site.fails(&format!("backup --to {} --token-file {token} saved.tar", protected.address()), 1, "admin");
+    site.fails(&format!("admin backup --to {} --token-file {token} saved.tar", protected.address()), 1, "admin");
     assert_eq!(fs::read_to_string(site.path("saved.tar")).unwrap(), "earlier");
-    site.fails("restore saved.tar --data-dir state", 1, "the file is not a backup");
+    site.fails("admin restore saved.tar --data-dir state", 1, "the file is not a backup");
     assert!(!site.path("state").exists());
 }
 
@@ -144,7 +144,7 @@ fn a_restored_master_keeps_the_ledger_when_the_other_one_leaves() {
         masters.ask(0, &json!({"TASK": "MEMBERS", "ACTION": "LEAD", "SERVER_ID": "m0"}));
         masters.leader() == Some(0)
     });
-    masters.node(0).ok("leave");
+    masters.node(0).ok("member leave");
     wait_until("one member", || masters.node(1).list("MEMBERS").len() == 1);
     assert_eq!(masters.get(1, "capacity"), 77);
 }

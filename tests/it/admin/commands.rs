@@ -11,20 +11,20 @@ fn secrets_and_keys_are_private_and_never_overwritten() {
     let files = ["secret", "certs/ca.key", "certs/localhost.key", "certs/client.key"].map(|name| site.path(name));
     let contents = || files.each_ref().map(|path| fs::read(path).unwrap());
     let before = contents();
-    site.fails("secret secret", 1, "no secret was created");
-    assert_eq!(site.ok("cert localhost lab-2,10.0.0.2").matches("created").count(), 1);
+    site.fails("admin secret secret", 1, "no secret was created");
+    assert_eq!(site.ok("admin cert localhost lab-2,10.0.0.2").matches("created").count(), 1);
     assert!(before == contents());
     #[cfg(unix)]
     for path in &files {
         assert_eq!(std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap()) & 0o777, 0o600);
     }
-    site.fails("cert ../x", 2, "expected host names");
+    site.fails("admin cert ../x", 2, "expected host names");
     fs::copy(&files[2], &files[1]).unwrap();
-    site.fails("cert lab-3", 1, "not a pair");
+    site.fails("admin cert lab-3", 1, "not a pair");
     fs::remove_file(&files[1]).unwrap();
-    site.fails("cert lab-3", 1, "only one of");
+    site.fails("admin cert lab-3", 1, "only one of");
     fs::remove_file(site.path("certs/ca.pem")).unwrap();
-    site.fails("cert lab-3", 1, "is missing");
+    site.fails("admin cert lab-3", 1, "is missing");
 }
 
 #[test]
@@ -74,9 +74,9 @@ fn invalid_options_are_refused_without_showing_secrets() {
         ("worker --master localhost:1 --token-file client", "not for a worker"),
         ("worker --master localhost:1 --token-file client --secret-file secret", "only one of them"),
         ("status --token-file secret", "not a JWT"),
-        (&format!("jobs --token-file {token}"), "not the token itself"),
-        ("token --secret-file secret --role client --method a.b.c", "pattern"),
-        ("token --secret-file secret --role client --ttl 4000d", "3650 days"),
+        (&format!("job ls --local --summary --token-file {token}"), "not the token itself"),
+        ("admin token --secret-file secret --role client --method a.b.c", "pattern"),
+        ("admin token --secret-file secret --role client --ttl 4000d", "3650 days"),
     ] {
         let output = site.fails(line, 2, expected);
         assert!(!output.contains("hunter2") && !output.contains(&token), "{output}");
@@ -95,26 +95,26 @@ fn every_command_sends_its_token_and_exits_if_it_is_refused() {
     let to = master.address();
     let _worker = site.node(&format!("worker --master {to} --token-file worker"));
     succeeds(
-        site.command(&format!("token revoke - --to {to} --secret-file secret"))
+        site.command(&format!("admin revoke - --to {to} --secret-file secret"))
             .stdin(fs::File::open(site.path("old")).unwrap()),
     );
     fs::write(site.path("jobs"), r#"{"SERVICE":"primes","METHOD":"count","PARAMS":{"n":10}}"#).unwrap();
     for (name, rest) in [
         ("status", ""),
-        ("jobs", ""),
-        ("loans", ""),
+        ("job ls --local --summary", ""),
+        ("loan ls --local", ""),
         ("submit", "--wait system.info"),
         ("submit", "--file jobs --wait"),
         ("call", "system.info"),
         #[cfg(unix)]
-        ("elect", "x -- true"),
+        ("lock run", "x -- true"),
     ] {
         site.fails(&format!("{name} --to {to} {rest}"), 1, "--token-file or NODE_TOKEN");
         site.fails(&format!("{name} --to {to} --token-file old {rest}"), 1, "revoked");
         succeeds(site.command(&format!("{name} --to {to} {rest}")).env("NODE_TOKEN", &token));
     }
-    site.fails(&format!("loans {to} --follow"), 1, "UNAUTHORIZED");
-    assert_eq!(site.ok(&format!("send {to} LOAD --token-file client")).lines().count(), 1);
+    site.fails(&format!("loan ls --local {to} --follow"), 1, "UNAUTHORIZED");
+    assert_eq!(site.ok(&format!("tool send {to} LOAD --token-file client")).lines().count(), 1);
     let all = format!("call {to} system.info --all");
     site.fails(&format!("{all} --token-file client"), 1, "FORBIDDEN");
     let results = succeeds(site.command(&format!("{all} --secret-file secret")).env("NODE_TOKEN", &token));
@@ -130,7 +130,7 @@ fn a_running_command_continues_with_a_replaced_token() {
     let master = site.node("--secret-file secret");
     let to = master.address();
     let id = mutirao::inspect(&mutirao::Token::new(site.token("mine", "--role client"))).unwrap().id;
-    let mut command = site.command(&format!("send {to} --token-file mine"));
+    let mut command = site.command(&format!("tool send {to} --token-file mine"));
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut answers = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut ask = || {
@@ -139,7 +139,7 @@ fn a_running_command_continues_with_a_replaced_token() {
     };
     ask();
     site.token("mine", "--role client");
-    site.ok(&format!("token revoke --id {id} --to {to} --secret-file secret"));
+    site.ok(&format!("admin revoke --id {id} --to {to} --secret-file secret"));
     ask();
     assert!(child.wait().unwrap().success());
 }

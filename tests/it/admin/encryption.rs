@@ -38,7 +38,7 @@ struct EncryptedMaster {
 impl EncryptedMaster {
     fn new() -> EncryptedMaster {
         let site = SecuredDir::new();
-        site.ok("secret key");
+        site.ok("admin secret key");
         EncryptedMaster { port: free_port(), token: site.token("admin", "--role admin"), site }
     }
 
@@ -75,9 +75,9 @@ impl EncryptedMaster {
         let files = format!("--input {name} --output {name}.out -- cp {name} {name}.out");
         self.run(&format!("submit {{}} shell.run --key {name} {files}"));
         self.run(&format!("submit {{}} {name}.run --key {name}-waits 7"));
-        self.run(&format!("publish {{}} {name} {name}-value"));
-        self.run("set {} capacity 777");
-        self.run(&format!("elect {name} {{}} -- true"));
+        self.run(&format!("value set {{}} {name} {name}-value"));
+        self.run("setting set {} capacity 777");
+        self.run(&format!("lock run {name} {{}} -- true"));
         self.site.token(&format!("{tag}.token"), "--role client");
         let token = fs::read_to_string(self.site.path(&format!("{tag}.token"))).unwrap();
         let revoked = self.http("POST /auth/revoke", &[], &format!(r#"{{"token":"{}"}}"#, token.trim()));
@@ -93,14 +93,18 @@ impl EncryptedMaster {
     fn check(&self, tag: &str, more: usize) {
         let name = format!("{MARKER}-{tag}");
         let text = long_text();
-        self.run(&format!("result {{}} --key {name} --save-dir saved"));
+        self.run(&format!("job show {{}} --key {name} --output-dir saved"));
         assert!(fs::read_to_string(self.site.path(&format!("saved/{name}.out"))).unwrap() == text);
         fs::remove_dir_all(self.site.path("saved")).unwrap();
-        assert!(self.run("jobs {} --status queued").contains(&name));
-        assert!(self.run("get {} capacity").contains("777"));
+        assert!(self.run("job ls --local {} --status queued").contains(&name));
+        assert!(self.run("setting ls {} capacity").contains("777"));
         assert!(self.run("history {}").contains("shell.run"));
-        assert_eq!(self.run(&format!("read {{}} {name}")).trim(), format!("{name}-value"));
-        self.site.fails(&format!("jobs --to 127.0.0.1:{} --token-file {tag}.token", self.port), 1, "revoked");
+        assert_eq!(self.run(&format!("value show {{}} {name}")).trim(), format!("{name}-value"));
+        self.site.fails(
+            &format!("job ls --local --summary --to 127.0.0.1:{} --token-file {tag}.token", self.port),
+            1,
+            "revoked",
+        );
         let has = self.http(&format!("GET /files/{name}"), &[], "").json()["partial"][&name].as_u64().unwrap() as usize;
         let end = text.len().min(has + more);
         let file = format!("/files/{name}/{name}");
@@ -266,7 +270,7 @@ fn a_wrong_key_differs_from_damage_and_neither_changes_anything() {
     // With the key, --fresh keeps the revoked tokens. Without the key, --fresh is the way to recover from losing it.
     let node = vault.start(&format!("{KEY} --fresh"));
     assert_ne!(node.server_id(), id);
-    site.fails(&format!("jobs --to {} --token-file a.token", node.address()), 1, "revoked");
+    site.fails(&format!("job ls --local --summary --to {} --token-file a.token", node.address()), 1, "revoked");
     stop(node);
     stop(vault.start("--fresh"));
 }
@@ -276,15 +280,15 @@ fn the_key_is_rotated_while_the_node_runs_or_is_stopped() {
     let vault = EncryptedMaster::new();
     let site = &vault.site;
     let mut node = vault.start(KEY);
-    vault.run("publish {} a before");
+    vault.run("value set {} a before");
     let backup = fs::read(vault.dir().join("identity.json")).unwrap();
     fs::rename(site.path("key"), site.path("old")).unwrap();
     fs::write(site.path("key"), "short").unwrap();
     wait_for_stderr(&node.process, "stays in use");
     fs::remove_file(site.path("key")).unwrap();
-    site.ok("secret key");
+    site.ok("admin secret key");
     wait_for_stderr(&node.process, "switched to key");
-    vault.run("publish {} b after");
+    vault.run("value set {} b after");
     vault.run("submit {} later.run 1");
     node.process.kill();
     site.fails(&vault.line("--seal-key-file old"), 5, "wrong key");
@@ -297,14 +301,14 @@ fn the_key_is_rotated_while_the_node_runs_or_is_stopped() {
 
     fs::create_dir(site.path("key.accepted")).unwrap();
     fs::rename(site.path("key"), site.path("key.accepted/second")).unwrap();
-    site.ok("secret key");
+    site.ok("admin secret key");
     fs::write(site.path("node.toml"), "seal-key-file = 'key'").unwrap();
     stop(vault.start("--config node.toml"));
     fs::remove_dir_all(site.path("key.accepted")).unwrap();
     let process =
         crate::support::process::TestProcess::spawn(site.command(&vault.line("")).env("NODE_SEAL_KEY_FILE", "key"));
     let _node = NodeProcess::listening(process, vault.port).unwrap();
-    assert_eq!([vault.run("read {} a").trim(), vault.run("read {} b").trim()], ["before", "after"]);
+    assert_eq!([vault.run("value show {} a").trim(), vault.run("value show {} b").trim()], ["before", "after"]);
 }
 
 #[test]
@@ -328,7 +332,7 @@ fn a_library_node_is_encrypted_too() {
 fn a_proxy_encrypts_its_key_and_keeps_its_cookies() {
     let site = SecuredDir::new();
     let backend = NodeProcess::start(&[]);
-    site.ok("secret key");
+    site.ok("admin secret key");
     let line = |dir: &str, options: &str, port: u16| {
         format!(
             "proxy --port {port} --backends http://{} --sticky-sessions --data-dir {dir} {options}",

@@ -53,7 +53,7 @@ fn pem_subject_params(pem: &str) -> rcgen::CertificateParams {
 
 /// Runs `node doctor`, and returns the details of its findings about expiring credentials.
 fn warnings(site: &SecuredDir, node: &NodeProcess, access: &str) -> Vec<String> {
-    let output = site.command(&format!("doctor {} --json --patience 30 {access}", node.address())).output().unwrap();
+    let output = site.command(&format!("doctor {} --json --timeout 30 {access}", node.address())).output().unwrap();
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     let findings = report["FINDINGS"].as_array().unwrap().iter();
     let warnings = findings.filter(|it| it["CHECK"] == "expiry" && it["SOLUTION"].is_string());
@@ -95,7 +95,7 @@ fn a_worker_moves_its_connection_to_a_new_token_and_survives_wrong_ones() {
 
     site.token("token", "--role worker");
     wait_warnings(&site, &master, SECRET, &[]);
-    site.ok(&format!("token revoke first {to}"));
+    site.ok(&format!("admin revoke first {to}"));
     site.ok(&format!("submit {to} --wait system.echo 2"));
     assert_eq!(count(&worker.process, "the previous token stays in use"), 2);
     assert_eq!([&worker, &master].map(|it| count(&it.process, "write a new token")), [1, 1]);
@@ -196,16 +196,16 @@ fn a_command_outlives_its_first_token_and_warns_of_a_damaged_file() {
     let to = format!("--to {}", master.address());
     site.token("token", "--role client");
     fs::copy(site.path("token"), site.path("first")).unwrap();
-    let watcher = site.spawn(&format!("watch {to} --token-file token"));
+    let watcher = site.spawn(&format!("value watch {to} --token-file token"));
     let hears = |value: &str| {
         wait_for(value, || {
-            site.ok(&format!("publish {to} {SECRET} key {value}"));
+            site.ok(&format!("value set {to} {SECRET} key {value}"));
             watcher.stdout.text().contains(value).then_some(())
         })
     };
     hears("before");
     site.token("token", "--role client");
-    site.ok(&format!("token revoke first {to} {SECRET}"));
+    site.ok(&format!("admin revoke first {to} {SECRET}"));
     hears("renewed");
     fs::write(site.path("token"), "half").unwrap();
     wait_for_stderr(&watcher, "warning: token: ");
@@ -215,7 +215,7 @@ fn a_command_outlives_its_first_token_and_warns_of_a_damaged_file() {
 #[test]
 fn a_new_token_says_when_it_expires() {
     let site = SecuredDir::new();
-    let (token, output) = exits(0, &mut site.command(&format!("token {SECRET} --role worker")));
+    let (token, output) = exits(0, &mut site.command(&format!("admin token {SECRET} --role worker")));
     assert!(token.lines().count() == 1 && output.contains("valid until: 2"), "{output}");
 }
 

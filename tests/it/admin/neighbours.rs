@@ -108,7 +108,7 @@ impl NeighbourCluster {
     }
 
     fn wait_running(&self, count: u64) {
-        wait_until(&format!("{count} jobs run"), || self.ask("jobs")["RUNNING"] == count);
+        wait_until(&format!("{count} jobs run"), || self.ask("job ls --local --summary")["RUNNING"] == count);
     }
 
     fn why(&self, job: &str) -> String {
@@ -137,10 +137,11 @@ fn both_lend_and_stay_separate_clusters() {
             assert_eq!(jobs, ["user 1", "machine 1", "lent 1", "borrowed 1"], "{usage}");
             assert!(!usage["ACCOUNTS"].to_string().contains('('), "a row names a neighbour's master: {usage}");
         }
-        for (lab, other) in [(&alpha, &beta), (&beta, &alpha)] {
-            for list in [lab.ok("members", ""), lab.ok("nodes", "")] {
-                assert!(list.contains(&lab.master.address()) && !list.contains(&other.master.address()), "{list}");
-            }
+        for lab in [&alpha, &beta] {
+            let list = lab.ask("member ls");
+            let masters = list["MEMBERS"].as_array().unwrap().iter().filter(|member| member["ROLE"] == "master");
+            let addresses = Vec::from_iter(masters.map(|master| master["ADDRESS"].as_str().unwrap()));
+            assert_eq!(addresses, [lab.master.address()], "{list}");
         }
     }
 }
@@ -155,8 +156,8 @@ fn each_side_limits_the_slots_of_the_other() {
         let jobs = [(); 3].map(|()| borrower.submit(LONG_JOB));
         borrower.wait_running(most);
         borrower.wait_why(&jobs[2], &format!("limits this neighbour (slots={most})"));
-        assert_eq!(borrower.ask("jobs")["RUNNING"], most);
-        jobs.iter().rev().for_each(|job| drop(borrower.ok("cancel", job)));
+        assert_eq!(borrower.ask("job ls --local --summary")["RUNNING"], most);
+        jobs.iter().rev().for_each(|job| drop(borrower.ok("job cancel", job)));
     }
 }
 
@@ -175,8 +176,8 @@ fn a_limit_to_methods_holds_for_the_jobs_of_both_clusters() {
             let job = borrower.submit(LONG_JOB);
             borrower.assert_runs_job();
             borrower.wait_why(&job, words);
-            assert_eq!(borrower.ask("jobs")["RUNNING"], 0);
-            borrower.ok("cancel", &job);
+            assert_eq!(borrower.ask("job ls --local --summary")["RUNNING"], 0);
+            borrower.ok("job cancel", &job);
         }
     }
 }
@@ -208,9 +209,9 @@ fn a_revocation_ends_the_loans_and_a_new_token_needs_no_restart() {
     let _worker = alpha.worker();
     let job = beta.submit(LONG_JOB);
     beta.wait_running(1);
-    alpha.ok("token revoke", "beta.token");
+    alpha.ok("admin revoke", "beta.token");
     wait_for_stderr(&beta.master.process, "the token was revoked");
-    wait_until("alpha has stopped the job", || alpha.ok("loans", "").contains("lent 0"));
+    wait_until("alpha has stopped the job", || alpha.ok("loan ls --local", "").contains("lent 0"));
     beta.wait_running(0);
     beta.wait_why(&job, "the token was revoked");
     wait_for_stderr(&beta.master.process, "the token was revoked");
@@ -230,7 +231,7 @@ fn beta_is_told_why_a_token_does_not_work() {
     wait_for_stderr(&beta.master.process, "did not prove that it issued the token");
 
     beta.site.fails("worker --master 127.0.0.1:1 --token-file own", 2, "--neighbour");
-    beta.site.fails("token --secret-file secret --role client --slots 1", 2, "only for --role neighbour");
+    beta.site.fails("admin token --secret-file secret --role client --slots 1", 2, "only for --role neighbour");
 }
 
 #[test]
@@ -298,7 +299,7 @@ fn a_guest_gets_its_inputs_from_a_borrower_that_restarts_meanwhile() {
     fault();
     fs::write(alpha.site.path("open"), "").unwrap();
     beta.restart();
-    assert!(beta.ok("result", &format!("{job} --wait=30")).contains("abroad"));
+    assert!(beta.ok("job show", &format!("{job} --wait=30")).contains("abroad"));
 }
 
 #[test]
@@ -314,7 +315,7 @@ fn a_job_whose_files_are_unreachable_waits_for_a_local_worker() {
         beta.why(&job).contains("cannot exchange files").then_some(())
     });
     let _worker = beta.worker();
-    assert!(beta.ok("result", &format!("{job} --wait")).contains("at home"));
+    assert!(beta.ok("job show", &format!("{job} --wait")).contains("at home"));
 }
 
 #[test]
@@ -359,7 +360,7 @@ fn the_accepting_cluster_gets_no_token_or_other_rights_at_the_connecting_one() {
             assert!(answer.contains("FORBIDDEN"), "{line}: {answer}");
         }
         assert!(ask(r#"{"TASK":"HEARTBEAT","SERVER_ID":"stranger"}"#).contains("ALIVE"));
-        assert!(!beta.ok("nodes", "").contains("stranger"));
+        assert!(!beta.ok("status", "").contains("stranger"));
     }
 }
 

@@ -189,9 +189,10 @@ fn each_credential_allows_the_same_over_every_transport() {
     let revoked = keys.token(Admin, &[]);
     let body = json!({"token": revoked}).to_string();
     assert_eq!(request(node.port, "POST /auth/revoke", &[&bearer(&admin)], &body).status, 200);
-    let neighbour = succeeds(&mut command(["token", "--secret-file", &keys.path, "--role", "neighbour"]));
+    let neighbour = succeeds(&mut command(["admin", "token", "--secret-file", &keys.path, "--role", "neighbour"]));
     let neighbour = neighbour.trim().to_owned();
-    let user = succeeds(&mut command(["token", "--secret-file", &keys.path, "--role", "user", "--subject", "ana"]));
+    let user =
+        succeeds(&mut command(["admin", "token", "--secret-file", &keys.path, "--role", "user", "--subject", "ana"]));
     let cells = [
         (&node, 'u', Some(user.trim().to_owned())),
         (&node, 'a', Some(admin.clone())),

@@ -36,8 +36,8 @@ fn three_masters_and_their_workers_run_from_the_written_directories() {
     let site = SecuredDir::new();
     let dir = site.path("it's a $cluster");
     let hosts = ["127.0.0.2", "127.0.0.3", "127.0.0.4"];
-    succeeds(site.command("setup").arg(&dir).args(hosts.map(|host| format!("{host}:{}", free_port()))));
-    succeeds(site.command("setup --renew --worker 127.0.0.5").arg(&dir));
+    succeeds(site.command("admin setup").arg(&dir).args(hosts.map(|host| format!("{host}:{}", free_port()))));
+    succeeds(site.command("admin setup --renew --worker 127.0.0.5").arg(&dir));
     let machine = |host: &str| dir.join(format!("mutirao-{host}"));
     let _masters = hosts.map(|host| start(&machine(host), "mutirao", &[]));
     let admin = |line: &str| {
@@ -60,7 +60,7 @@ fn three_masters_and_their_workers_run_from_the_written_directories() {
 fn secrets_go_only_where_they_are_needed_and_later_runs_keep_them() {
     let site = SecuredDir::new();
     let dir = site.path("c");
-    let printed = site.ok("setup c Lab-1 fd00::2 --worker 10.0.0.3 --proxy 10.0.0.3");
+    let printed = site.ok("admin setup c Lab-1 fd00::2 --worker 10.0.0.3 --proxy 10.0.0.3");
     assert!(printed.contains("/c/mutirao-fd00__2 '[fd00::2]:'") && printed.contains("expires at 20"), "{printed}");
     fs::write(dir.join("mutirao-lab-1/mutirao.toml"), "edited").unwrap();
     let first = files(&dir);
@@ -73,13 +73,13 @@ fn secrets_go_only_where_they_are_needed_and_later_runs_keep_them() {
     assert_eq!(copies("secret"), masters.map(Path::new));
     assert!(first.keys().all(|path| path.ends_with("c/ca.pem") || path.metadata().unwrap().mode() & 0o777 == 0o600));
 
-    site.ok("setup c lab-1 lab-4");
+    site.ok("admin setup c lab-1 lab-4");
     let second = files(&dir);
     assert!(first.iter().all(|(path, text)| second[path] == *text));
     let config = &second[&dir.join("mutirao-lab-4/mutirao.toml")];
     assert!(config.contains(r#"peer = ["[fd00::2]:9101", "lab-1:9101"]"#) && config.contains(r#""::""#), "{config}");
 
-    site.ok("setup c --renew");
+    site.ok("admin setup c --renew");
     let third = files(&dir);
     for (path, text) in &second {
         let is_renewed = ["token", "cert.pem", "cert.key", "admin.env"].iter().any(|name| path.ends_with(name));
@@ -89,26 +89,26 @@ fn secrets_go_only_where_they_are_needed_and_later_runs_keep_them() {
     }
 
     for host in ["../x", "a;b", "$(id)", "a\"b", "0.0.0.0", "--worker=-oProxyCommand"] {
-        site.fails(&format!("setup c {host}"), 2, "invalid value");
+        site.fails(&format!("admin setup c {host}"), 2, "invalid value");
     }
-    site.fails("setup c lab-1:9200", 1, "another port");
-    site.fails("setup empty --worker lab-1", 1, "has no master");
+    site.fails("admin setup c lab-1:9200", 1, "another port");
+    site.fails("admin setup empty --worker lab-1", 1, "has no master");
     assert!(files(&dir) == third && !site.path("empty").exists());
     for name in ["ca.key", "ca.pem"] {
         fs::remove_file(dir.join(name)).unwrap();
     }
-    site.fails("setup c lab-5", 1, "the CA of");
+    site.fails("admin setup c lab-5", 1, "the CA of");
     fs::remove_file(dir.join("secret")).unwrap();
-    site.fails("setup c lab-5", 1, "secret is missing");
+    site.fails("admin setup c lab-5", 1, "secret is missing");
 }
 
 #[test]
 fn a_renewal_keeps_an_authority_that_was_added_on_one_machine() {
     let site = SecuredDir::new();
-    site.ok("setup c lab-1");
+    site.ok("admin setup c lab-1");
     let file = site.path("c/mutirao-lab-1/worker/ca.pem");
     let both = [&file, &site.path("certs/ca.pem")].map(|path| fs::read_to_string(path).unwrap()).concat();
     fs::write(&file, &both).unwrap();
-    site.ok("setup c --renew");
+    site.ok("admin setup c --renew");
     assert_eq!(fs::read_to_string(file).unwrap(), both);
 }

@@ -29,7 +29,7 @@ fn certificates(site: &SecuredDir, name: &str) -> Certificates {
 #[test]
 fn a_cluster_with_mutual_tls_elects_and_runs_jobs() {
     let site = SecuredDir::new();
-    site.ok("cert later");
+    site.ok("admin cert later");
     let first = site.node(&format!("--expect 2 {}", mutual("localhost")));
     let to = first.address();
     let client = mutual("client");
@@ -42,17 +42,17 @@ fn a_cluster_with_mutual_tls_elects_and_runs_jobs() {
     #[cfg(unix)]
     assert_eq!(site.ok(&format!("submit --to {to} {client} --wait shell.run -- seq 200000")).lines().count(), 200_000);
     first.assert_healthy();
-    site.fails(&format!("jobs {to}"), 1, "--tls-ca");
+    site.fails(&format!("job ls --local --summary {to}"), 1, "--tls-ca");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn each_mismatch_is_explained() {
     let site = SecuredDir::new();
-    site.ok("cert --dir other");
+    site.ok("admin cert --output-dir other");
     let node = site.node(&mutual("localhost"));
     let plain = site.node("");
-    let jobs = format!("jobs {} --tls-ca", node.address());
+    let jobs = format!("job ls --local --summary {} --tls-ca", node.address());
     site.fails(&format!("{jobs} other/ca.pem"), 1, "not trusted here");
     site.fails(&format!("{jobs} certs/ca.pem"), 1, "give a certificate with --tls-cert");
     site.fails(
@@ -60,7 +60,7 @@ fn each_mismatch_is_explained() {
         1,
         "does not trust",
     );
-    site.fails(&format!("jobs {} --tls-ca certs/ca.pem", plain.address()), 1, "needs --tls-cert");
+    site.fails(&format!("job ls --local --summary {} --tls-ca certs/ca.pem", plain.address()), 1, "needs --tls-cert");
     let worker = site.node(&format!("worker --master {} --tls-ca other/ca.pem", node.address()));
     wait_for_stderr(&worker.process, "not trusted here");
     let peer = site.node(&format!("--peer {} {}", plain.address(), mutual("localhost")));
@@ -71,9 +71,9 @@ fn each_mismatch_is_explained() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn certificates_are_reloaded_once_they_are_complete() {
     let site = SecuredDir::new();
-    site.ok("cert --dir new");
+    site.ok("admin cert --output-dir new");
     let node = site.node(CERTIFICATE_ONLY);
-    let jobs = |dir: &str| format!("jobs {} --tls-ca {dir}/ca.pem", node.address());
+    let jobs = |dir: &str| format!("job ls --local --summary {} --tls-ca {dir}/ca.pem", node.address());
     let mut open = Client::new(node.address()).unwrap().tls(certificates(&site, "client"));
     fs::rename(site.path("new/localhost.pem"), site.path("certs/localhost.pem")).unwrap();
     wait_for_stderr(&node.process, "previous certificates stay in use");
@@ -158,11 +158,11 @@ fn certificates_from_openssl_work_or_the_refusal_says_what_to_change() {
     let files = |name: &str| format!("--tls-ca ca.pem --tls-cert {name}.pem --tls-key lab-1.key");
     for name in ["lab-1", "own", "reversed"] {
         let node = site.node(&files(name));
-        site.ok(&format!("jobs {} {}", node.address(), files(name)));
+        site.ok(&format!("job ls --local --summary {} {}", node.address(), files(name)));
     }
     for (name, expected) in [("sha1", "-sha256"), ("nameless", "subjectAltName=IP:127.0.0.1")] {
         let node = site.node(&files(name));
-        site.fails(&format!("jobs {} {}", node.address(), files("lab-1")), 1, expected);
+        site.fails(&format!("job ls --local --summary {} {}", node.address(), files("lab-1")), 1, expected);
     }
     site.fails(&files("der"), 2, "openssl x509 -inform der");
     site.fails(&files("p12"), 2, "openssl pkcs12");

@@ -17,7 +17,8 @@ struct TokenUser {
 
 impl TokenUser {
     fn new(keys: &TestSecret, role: &str, name: &str, options: &[&str]) -> TokenUser {
-        let words = [&["token", "--secret-file", &keys.path, "--role", role, "--subject", name], options].concat();
+        let words =
+            [&["admin", "token", "--secret-file", &keys.path, "--role", role, "--subject", name], options].concat();
         let token = succeeds(&mut command(words)).trim().to_owned();
         TokenUser { file: keys.file(name, &token), token }
     }
@@ -95,7 +96,7 @@ fn users_with_the_same_key_batch_and_set_see_and_change_only_their_own() {
     assert_eq!(root.list(port, json!({"TASK": "RECORDS"}), "JOBS", "OWNER"), ["ana", "bob"]);
     assert_eq!(root.list(port, json!({"TASK": "BATCHES"}), "BATCHES", "NAME"), ["ana__b", "bob__b"]);
     assert_eq!(root.http(port, "GET /files/ana__s", "").json()["owner"], "ana");
-    let listed = succeeds(&mut root.command(port, "jobs --list"));
+    let listed = succeeds(&mut root.command(port, "job ls --local"));
     assert!(listed.contains("OWNER") && listed.contains(" bob "), "{listed}");
 }
 
@@ -107,14 +108,14 @@ fn a_user_reaches_only_the_values_leases_and_schedules_under_its_prefixes() {
     let ana = TokenUser::new(&keys, "user", "ana", &[]);
     let bob = TokenUser::new(&keys, "user", "bob", &["--prefix", "bob/", "--prefix", "team."]);
     for (user, key) in [(&ana, "ana/k"), (&bob, "bob/k"), (&bob, "team.k")] {
-        succeeds(&mut user.command(port, &format!("publish {key} v")));
-        assert_eq!(succeeds(&mut user.command(port, &format!("read {key}"))).trim(), "v");
+        succeeds(&mut user.command(port, &format!("value set {key} v")));
+        assert_eq!(succeeds(&mut user.command(port, &format!("value show {key}"))).trim(), "v");
     }
     let acquire = |name: &str| json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": name, "HOLDER": "h"});
     wait_until("the group grants a lease", || ana.ask(port, acquire("ana/report"))["RESPONSE"] == "OK");
     let record = json!({"SCHEDULE": "every 1s", "FENCE": 1, "NEXT_RUN": 1, "OWNER": "bob"}).to_string();
     assert_eq!(ana.http(port, "PUT /values/mutirao.schedule:ana/report", &record).status, 200);
-    assert!(succeeds(&mut ana.command(port, "lease ls --json")).contains(r#""OWNER":"ana""#));
+    assert!(succeeds(&mut ana.command(port, "lock ls --all --json")).contains(r#""OWNER":"ana""#));
 
     for key in ["ana/k", "mutirao.schedule:ana/report", "mutirao.run:ana/report", "mutirao.queue:bob/"] {
         for method in ["GET", "PUT", "DELETE"] {
@@ -125,12 +126,12 @@ fn a_user_reaches_only_the_values_leases_and_schedules_under_its_prefixes() {
     assert_eq!(bob.ask(port, json!({"TASK": "WATCH"}))["ERROR"], "FORBIDDEN");
     assert_eq!(bob.list(port, json!({"TASK": "KEYS"}), "KEYS", "KEY"), ["bob/k", "team.k"]);
     assert!(bob.list(port, json!({"TASK": "LEASE"}), "LEASES", "NAME").is_empty());
-    assert!(exits(1, &mut bob.command(port, "publish ana/k v")).1.contains("begin with `bob/` or `team.`"));
+    assert!(exits(1, &mut bob.command(port, "value set ana/k v")).1.contains("begin with `bob/` or `team.`"));
 
     if cfg!(unix) {
-        let _schedule = TestProcess::spawn(&mut bob.command(port, "elect bob/tick --every 1s -- true"));
+        let _schedule = TestProcess::spawn(&mut bob.command(port, "schedule run bob/tick --every 1s -- true"));
         wait_until("the schedule shows its owner and a result", || {
-            let listed = succeeds(&mut bob.command(port, "lease ls"));
+            let listed = succeeds(&mut bob.command(port, "lock ls --all"));
             listed.contains(" ok ") && listed.trim_end().ends_with("bob")
         });
     }

@@ -18,7 +18,7 @@ const EXEC: [&str; 1] = ["--allow-exec"];
 
 /// Starts a shell script as an app. `options` must begin with the app's name.
 fn run(master: &NodeProcess, options: &str, script: &str) {
-    succeeds(master.command(&format!("run {options}")).args(["--", "sh", "-c", script]));
+    succeeds(master.command(&format!("app run {options}")).args(["--", "sh", "-c", script]));
 }
 
 /// Returns the number of lines in a log, and the number that it reports as dropped.
@@ -42,7 +42,7 @@ fn every_line_of_a_flood_is_shown_or_counted_and_a_quiet_app_loses_none() {
     let waits = format!("until [ -e {} ]; do sleep 0.05; done", site.path("go").display());
     run(&master.node, "quiet", &format!("echo early; {waits}; seq 3000; printf unended; exec sleep 600"));
     run(&master.node, "loud", &format!("{waits}; seq 100000; exec sleep 600"));
-    let follow = TestProcess::spawn(&mut master.node.command("logs loud --follow"));
+    let follow = TestProcess::spawn(&mut master.node.command("app logs loud --follow"));
     wait_until("the follower", || follow.stdout.text().contains("READY"));
     fs::write(site.path("go"), "").unwrap();
     // There is no overall time limit, as long as lines keep arriving.
@@ -53,10 +53,11 @@ fn every_line_of_a_flood_is_shown_or_counted_and_a_quiet_app_loses_none() {
     // Two of the lines come from the worker itself.
     let (shown, missing) = shown_and_missing(&follow.stdout.text());
     assert_eq!(shown + missing, 100_002);
-    let (shown, missing) = shown_and_missing(&master.node.ok("logs loud"));
+    let (shown, missing) = shown_and_missing(&master.node.ok("app logs loud"));
     assert!(missing > 0 && shown + missing == 100_002, "{shown} shown, {missing} missing");
-    assert_eq!(master.node.ok("logs loud --tail 1").trim(), "loud.0 | 100000");
-    let quiet = wait_for("the unended line", || Some(master.node.ok("logs quiet")).filter(|it| it.contains("unended")));
+    assert_eq!(master.node.ok("app logs loud --tail 1").trim(), "loud.0 | 100000");
+    let quiet =
+        wait_for("the unended line", || Some(master.node.ok("app logs quiet")).filter(|it| it.contains("unended")));
     assert_eq!(shown_and_missing(&quiet), (3004, 0));
 }
 
@@ -67,14 +68,14 @@ fn the_final_log_lines_of_the_last_app_survive_its_stop_and_a_restart_of_the_mas
     let _worker = worker(&master, "w", &EXEC);
     let script = "echo unbuffered=$PYTHONUNBUFFERED; trap 'seq 2000; printf goodbye; exit' TERM; sleep 600 & wait";
     run(&master.node, "web", script);
-    master.node.ok("stop web");
-    let has_all = |master: &TestMaster| Some(master.node.ok("logs web")).filter(|log| log.contains("STOPPED"));
+    master.node.ok("app rm web");
+    let has_all = |master: &TestMaster| Some(master.node.ok("app logs web")).filter(|log| log.contains("STOPPED"));
     let log = wait_for("the last lines", || has_all(&master));
     assert!(log.contains("| unbuffered=1\n") && log.contains("| 2000\nweb.0 | goodbye\n"), "{log}");
     master.crash();
     assert_eq!(wait_for("the same lines", || has_all(&master)), log);
     assert!(master.node.ok("why web").contains("web was stopped"));
-    let (_, error) = exits(1, &mut master.node.command("logs never"));
+    let (_, error) = exits(1, &mut master.node.command("app logs never"));
     assert!(error.contains("there is no app `never`") && !error.contains("again"), "{error}");
 }
 
@@ -89,9 +90,9 @@ fn a_change_of_leader_repeats_no_line_and_no_crash() {
     let trigger = site.path("crash");
     let script = format!("until rm {} 2>/dev/null; do sleep 0.05; done; echo ouch; exit 3", trigger.display());
     run(masters.node(home), "gone", "echo farewell; exec sleep 600");
-    masters.node(home).ok("stop gone --detach");
+    masters.node(home).ok("app rm gone --detach");
     run(masters.node(home), "web", &script);
-    let follow = TestProcess::spawn(&mut masters.node(home).command("logs web --follow"));
+    let follow = TestProcess::spawn(&mut masters.node(home).command("app logs web --follow"));
     let crash = |times: usize| {
         fs::write(&trigger, "").unwrap();
         wait_until("the restart", || follow.stdout.text().matches("READY").count() > times);
@@ -105,7 +106,7 @@ fn a_change_of_leader_repeats_no_line_and_no_crash() {
     assert_eq!(history(masters.node(home), "SERVICE_CRASHED"), ["web.0 failed on w: exit code 3"]);
     let text = follow.stdout.text();
     assert_eq!((text.matches("ouch").count(), shown_and_missing(&text)), (2, (10, 0)), "{text}");
-    assert!(masters.node(home).ok("logs gone").contains("farewell"));
+    assert!(masters.node(home).ok("app logs gone").contains("farewell"));
 }
 
 #[test]
@@ -116,10 +117,10 @@ fn crashes_moves_and_rollbacks_are_events_history_entries_and_metrics() {
     let mut events = master.node.client();
     events.ask(r#"{"TASK":"EVENTS"}"#);
     run(&master.node, "web", "exec sleep 600");
-    exits(1, master.node.command("run web --update").args(["--", "sh", "-c", "exit 7"]));
+    exits(1, master.node.command("app run web --update").args(["--", "sh", "-c", "exit 7"]));
     let _second = worker(&master, "b", &EXEC);
     wait_for("the second worker", || master.worker("b"));
-    master.node.ok("drain a");
+    master.node.ok("member drain --local a");
     let all = std::iter::repeat_with(|| serde_json::from_str::<Value>(&events.line()).unwrap());
     let kinds = all.filter(|event| event["SERVICE"] == "web").map(|event| event["EVENT"].as_str().unwrap().to_owned());
     let before_move = Vec::from_iter(kinds.take_while(|kind| kind != "SERVICE_MOVED"));
@@ -133,7 +134,7 @@ fn crashes_moves_and_rollbacks_are_events_history_entries_and_metrics() {
     let stored = || fs::read_to_string(master.state("history/events.v1.log")).unwrap_or_default();
     wait_until("the history to be stored", || stored().contains("SERVICE_MOVED"));
     master.crash();
-    wait_until("the service", || master.node.ok("ps").contains("READY"));
+    wait_until("the service", || master.node.ok("app ls").contains("READY"));
     assert_eq!(["SERVICE_MOVED", "SERVICE_ROLLED_BACK"].map(|state| history(&master.node, state).len()), [1, 1]);
     assert!(master.node.ok("history web --worker b").contains("SERVICE_MOVED"));
 }
@@ -145,7 +146,8 @@ fn why_explains_a_failing_app_and_shows_its_lines_only_to_those_who_may_read_the
     let admin = keys.file("admin", &keys.token(TokenRole::Admin, &["shell.run"]));
     let reader = keys.file("reader", &keys.token(TokenRole::Client, &[]));
     let why = |token: &str| succeeds(master.command("why web").args(["--token-file", token]));
-    let user = succeeds(&mut command(["token", "--secret-file", &keys.path, "--role", "user", "--subject", "ana"]));
+    let user =
+        succeeds(&mut command(["admin", "token", "--secret-file", &keys.path, "--role", "user", "--subject", "ana"]));
     let mut overheard = master.client();
     overheard.ask(&format!(r#"{{"TASK":"HELLO","TOKEN":"{}"}}"#, user.trim()));
     assert_eq!(overheard.ask(r#"{"TASK":"EVENTS"}"#)["RESPONSE"], "OK");

@@ -41,20 +41,20 @@ fn a_fixed_port_is_used_but_an_unrelated_server_on_it_is_not() {
     let port = free_port();
     let gate = site.path("gate");
     let wait = format!("echo waiting; until test -e {}; do sleep 0.1; done", gate.display());
-    script(&site, "start", &format!("#!/bin/sh\n{wait}\n{PROGRAM} webserver --server-id own | cat\n"));
-    let run = format!("run web {to} --port {port} --health /health --input start");
+    script(&site, "start", &format!("#!/bin/sh\n{wait}\n{PROGRAM} tool webserver --server-id own | cat\n"));
+    let run = format!("app run web {to} --port {port} --health /health --input start");
 
     let early = TcpListener::bind(("127.0.0.1", port)).unwrap();
     site.fails(&format!("{run} -- ./start"), 1, &format!("on w1: port {port} is in use by another program"));
     drop(early);
-    shows(&site, &format!("logs web {to}"), "waiting");
-    let mut late = site.spawn(&format!("webserver --port {port}"));
-    shows(&site, &format!("ps {to}"), &format!("health check: port {port} is in use by another program"));
+    shows(&site, &format!("app logs web {to}"), "waiting");
+    let mut late = site.spawn(&format!("tool webserver --port {port}"));
+    shows(&site, &format!("app ls {to}"), &format!("health check: port {port} is in use by another program"));
     late.kill();
     fs::write(gate, "").unwrap();
-    shows(&site, &format!("resolve web {to}"), &format!("127.0.0.1:{port}"));
+    shows(&site, &format!("member resolve web {to}"), &format!("127.0.0.1:{port}"));
     assert_eq!(web::get(port, "/").field("X-Server-ID"), Some("own"));
-    site.ok(&format!("stop web {to}"));
+    site.ok(&format!("app rm web {to}"));
     TcpListener::bind(("127.0.0.1", port)).unwrap();
 }
 
@@ -70,7 +70,7 @@ fn a_worker_that_stops_waits_for_a_slow_program_behind_a_script() {
     script(&site, "app/slow", &format!("#!/bin/sh\n{slow}\n"));
     script(&site, "app/start", "#!/bin/sh\n./slow\necho over\n");
     site.ok(&format!(
-        "run slow --to {} --lease 10 --stop-within 60 --input app --dir app -- ./start",
+        "app run slow --to {} --lease 10 --stop-within 60 --input app --workdir app -- ./start",
         master.address()
     ));
     worker.signal(Signal::TERM);
@@ -97,14 +97,14 @@ fn a_program_that_cannot_run_is_told_why() {
         ("-- ./crlf", format!("on w1: ./crlf: no such file in {home}; --input")),
         ("-- absent", "--input sends files to the workers; PATH is /usr/bin:/bin".to_owned()),
         ("-- sh web.sh", format!("no file {home}/web.sh; --input")),
-        ("--dir app -- sh", format!("on w1: --workdir {home}/app: ")),
+        ("--workdir app -- sh", format!("on w1: --workdir {home}/app: ")),
         ("--input crlf -- crlf", "write ./crlf".to_owned()),
         ("--input crlf -- ./crlf", "(CRLF)".to_owned()),
         ("--input snake -- ./snake", "interpreter `python99`".to_owned()),
         ("--input plain -- ./plain", "make the file executable with `chmod +x plain`".to_owned()),
     ];
     for (nth, (options, expected)) in cases.iter().enumerate() {
-        site.fails(&format!("run s{nth} --to {} {options}", master.address()), 1, expected);
+        site.fails(&format!("app run s{nth} --to {} {options}", master.address()), 1, expected);
     }
 }
 
@@ -118,7 +118,7 @@ fn inputs_are_versioned_by_their_content_and_freed_after_their_last_use() {
     let version = |text: &str| script(&site, "conf/bin/app", &format!("#!/bin/sh\n{text}\nexec sleep 600\n"));
     version("echo first");
     fs::write(site.path("conf/fleet.toml"), "[services.app]\ncommand = ['bin/app']\ninput = 'bin/app'").unwrap();
-    let apply = format!("apply conf/fleet.toml {to}");
+    let apply = format!("app apply conf/fleet.toml {to}");
     assert!(site.ok(&format!("{apply} --dry-run")).contains("+ input: content "));
     assert!(entries(&master.state("files")).is_empty());
     site.ok(&apply);
@@ -128,9 +128,9 @@ fn inputs_are_versioned_by_their_content_and_freed_after_their_last_use() {
     site.fails(&apply, 1, "rolled back");
     wait_until("the failed version to be freed", || entries(&master.state("files")).len() == 1);
     // This instance needs the files of the first version again.
-    site.ok(&format!("scale app 2 {to}"));
-    shows(&site, &format!("logs app {to}"), "app.1 | first");
-    site.ok(&format!("stop app {to}"));
+    site.ok(&format!("app scale app 2 {to}"));
+    shows(&site, &format!("app logs app {to}"), "app.1 | first");
+    site.ok(&format!("app rm app {to}"));
     wait_until("all files to be freed", || entries(&master.state("files")).is_empty());
 }
 
@@ -145,7 +145,7 @@ fn inputs_outlive_the_master_that_got_them_and_a_restart_in_place_needs_none() {
     script(&site, "app", &format!("#!/bin/sh\necho >> {}\n{wait}\n", note.display()));
     masters.kill(2);
     masters.wait_leader();
-    site.ok(&format!("run app --detach --lease 120 --input app --to {} -- ./app", masters.address(0)));
+    site.ok(&format!("app run app --detach --lease 120 --input app --to {} -- ./app", masters.address(0)));
     masters.kill(0);
     masters.start(2);
     let _worker =
@@ -169,12 +169,12 @@ fn a_worker_needs_no_right_to_inputs_and_a_submitter_has_none() {
     let _worker = site.spawn(&format!("worker --master {to} --allow-exec --token-file worker --ephemeral"));
     script(&site, "app", "#!/bin/sh\nexec sleep 600\n");
     site.fails(
-        &format!("run app --to {to} --token-file submit --input app -- ./app"),
+        &format!("app run app --to {to} --token-file submit --input app -- ./app"),
         1,
         "needs a token with the role admin",
     );
-    site.ok(&format!("run app --to {to} --secret-file secret --detach --input app -- ./app"));
-    shows(&site, &format!("ps --to {to} --secret-file secret"), "1 of 1 ready");
+    site.ok(&format!("app run app --to {to} --secret-file secret --detach --input app -- ./app"));
+    shows(&site, &format!("app ls --to {to} --secret-file secret"), "1 of 1 ready");
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn mistakes_in_a_file_of_apps_name_the_line_and_the_key_but_no_value() {
         ("command = ['a']\ninput = 'absent'", "/absent: No such file"),
     ] {
         fs::write(site.path("fleet.toml"), format!("[services.web]\n{line}\n")).unwrap();
-        let output = site.fails("apply fleet.toml", 2, expected);
+        let output = site.fails("app apply fleet.toml", 2, expected);
         assert!(!output.contains("hunter2") && !output.contains("2222"), "{output}");
     }
     fs::write(site.path("node.toml"), "port = '9101'\n").unwrap();
@@ -206,7 +206,7 @@ fn the_demo_server_listens_at_the_host_of_its_instance_and_counts_itself_once() 
     let site = SecuredDir::new();
     let port = free_port();
     let nodes = format!(r#"["http://localhost:{port}"]"#);
-    let line = format!("webserver --port {port}");
+    let line = format!("tool webserver --port {port}");
     let variables = [("CLUSTER_NODES", nodes.as_str()), ("MUTIRAO_HOST", "127.0.0.2")];
     let servers = variables.map(|(name, value)| TestProcess::spawn(site.command(&line).env(name, value)));
     wait_until("both servers", || servers.iter().all(|it| it.stdout.text().contains("listening on")));

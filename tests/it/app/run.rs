@@ -70,10 +70,16 @@ fn updates_lose_no_request_through_the_proxy() {
     let master = TestMaster::start(&[]);
     let _workers = ["a", "b"].map(|name| worker(&master, name, &EXEC));
     let master = &master.node;
-    let server = |id| [PROGRAM, "webserver", "--server-id", id];
-    expect(master, "run web --copies 2 --health http://:PORT/health", &server("old"), 0, "2 of 2 ready, revision 1");
+    let server = |id| [PROGRAM, "tool", "webserver", "--server-id", id];
+    expect(
+        master,
+        "app run web --instances 2 --health http://:PORT/health",
+        &server("old"),
+        0,
+        "2 of 2 ready, revision 1",
+    );
     assert_eq!(BTreeSet::from_iter(settled(master, "ON")).len(), 2, "they spread");
-    let resolved = node(master, "resolve web", &[]).1;
+    let resolved = node(master, "member resolve web", &[]).1;
     assert_eq!(
         BTreeSet::from_iter(resolved.lines().map(str::to_owned)),
         BTreeSet::from_iter(settled(master, "ADDRESS"))
@@ -93,20 +99,20 @@ fn updates_lose_no_request_through_the_proxy() {
     };
     thread::scope(|scope| {
         let clients = [(); 3].map(|()| scope.spawn(load));
-        expect(master, "run web", &server("new"), 1, "add --update");
+        expect(master, "app run web", &server("new"), 1, "add --update");
         expect(
             master,
-            "run web --update --start-within 0.5",
+            "app run web --update --start-within 0.5",
             &["sleep", "60"],
             1,
             "rolled back: instance 0: not healthy",
         );
         assert_eq!(settled(master, "REVISION"), ["1", "1"]);
         // This revision fails only after the first instance has been replaced.
-        let half = format!("test $MUTIRAO_INDEX = 0 && exec {PROGRAM} webserver --server-id half; exit 7");
+        let half = format!("test $MUTIRAO_INDEX = 0 && exec {PROGRAM} tool webserver --server-id half; exit 7");
         expect(
             master,
-            "run web --update",
+            "app run web --update",
             &["sh", "-c", &half],
             1,
             "revision 3 was rolled back: instance 1: exit code 7",
@@ -132,7 +138,7 @@ fn killed_instances_and_those_of_killed_workers_are_replaced_and_never_doubled()
     let join = |nth: usize| TestProcess::spawn(&mut worker_command(&master.address(), &format!("w{nth}"), &EXEC));
     let mut workers: Vec<TestProcess> = (0..3).map(join).collect();
     (0..3).for_each(|nth| drop(wait_for("a worker", || master.worker(&format!("w{nth}")))));
-    expect(&master.node, &format!("run {name} --copies 3 --lease 2"), &["sh", "-c", &script], 0, "3 of 3 ready");
+    expect(&master.node, &format!("app run {name} --instances 3 --lease 2"), &["sh", "-c", &script], 0, "3 of 3 ready");
     let mut times = BTreeMap::<&str, Vec<Duration>>::new();
     for round in 0..kills {
         let index = round / 4 % 3;
@@ -191,14 +197,14 @@ fn masters_restart_nothing_and_workers_hand_over() {
     for at in [home, other] {
         wait_until("its worker", || masters.ask(at, &json!({"TASK": "WORKERS"}))["WORKERS"][0].is_object());
     }
-    expect(masters.node(home), &format!("run {name} --copies 2"), &["sh", "-c", &script], 0, "2 of 2 ready");
+    expect(masters.node(home), &format!("app run {name} --instances 2"), &["sh", "-c", &script], 0, "2 of 2 ready");
     let before = sleepers(&name);
     masters.kill(leader);
     assert_eq!(BTreeSet::from_iter(settled(masters.node(home), "ON")).len(), 2);
     assert_eq!(sleepers(&name), before);
     // The new leader also has the log lines from before the failover.
     wait_until("the log", || {
-        node(masters.node(other), &format!("logs {name}"), &[]).1.matches("STARTING").count() == 2
+        node(masters.node(other), &format!("app logs {name}"), &[]).1.matches("STARTING").count() == 2
     });
     second.signal(Signal::TERM);
     wait_until("the worker to end", || {
@@ -206,8 +212,8 @@ fn masters_restart_nothing_and_workers_hand_over() {
         second.ended().is_some()
     });
     assert_eq!(settled(masters.node(home), "ON"), ["a", "a"]);
-    expect(masters.node(home), "drain a --wait=0", &[], 6, "waits for 2 instances to move");
-    wait_until("the reason", || node(masters.node(other), "ps", &[]).1.contains("this one is drained"));
+    expect(masters.node(home), "member drain --local a --wait=0", &[], 6, "waits for 2 instances to move");
+    wait_until("the reason", || node(masters.node(other), "app ls", &[]).1.contains("this one is drained"));
 }
 
 #[test]
@@ -219,19 +225,19 @@ fn a_file_is_applied_and_its_secrets_reach_only_the_instances() {
         "[services.job]\ncommand = ['sh', '-c', 'echo has ${#KEY} $MUTIRAO_INDEX; exec sleep 60']\nenv-file = 'env'\n";
     write("env", "# a comment\nKEY='hunter22'\n");
     write("fleet.toml", fleet);
-    let apply = format!("apply {}", site.path("fleet.toml").display());
+    let apply = format!("app apply {}", site.path("fleet.toml").display());
     let mut shown = expect(&master.node, &format!("{apply} --dry-run"), &[], 0, "+ env KEY");
-    expect(&master.node, "ps", &[], 0, "no apps");
+    expect(&master.node, "app ls", &[], 0, "no apps");
     let _plain = worker(&master, "plain", &[]);
     expect(&master.node, &format!("{apply} --detach"), &[], 0, "job: new");
-    expect(&master.node, "ps", &[], 0, "job.0: no worker with --allow-exec is connected");
+    expect(&master.node, "app ls", &[], 0, "job.0: no worker with --allow-exec is connected");
     let runner = worker(&master, "runner", &EXEC);
-    let follow = TestProcess::spawn(&mut command(["logs", "job", "--follow", "--to", &master.address()]));
+    let follow = TestProcess::spawn(&mut command(["app", "logs", "job", "--follow", "--to", &master.address()]));
     let fences = settled(&master.node, "FENCE");
     master.crash();
     assert_eq!((settled(&master.node, "FENCE"), settled(&master.node, "RESTARTS")), (fences, vec!["null".to_owned()]));
     expect(&master.node, &apply, &[], 0, "job: unchanged");
-    expect(&master.node, "scale job 2", &[], 0, "2 of 2 ready");
+    expect(&master.node, "app scale job 2", &[], 0, "2 of 2 ready");
     wait_until("both lines", || {
         ["job.0 | has 8 0", "job.1 | has 8 1"].iter().all(|line| follow.stdout.text().contains(line))
     });
@@ -247,9 +253,9 @@ fn a_file_is_applied_and_its_secrets_reach_only_the_instances() {
         master.ask(&json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": "mutirao.instance:job:0b", "HOLDER": "x"}));
     assert!(taken["DETAIL"].as_str().unwrap().contains("reserved"), "{taken}");
 
-    expect(&master.node, "run broken", &["./absent"], 1, "./absent: no such file");
-    expect(&master.node, "stop broken", &[], 0, "broken is stopped");
-    expect(&master.node, "scale broken 1", &[], 1, "there is no app `broken`");
+    expect(&master.node, "app run broken", &["./absent"], 1, "./absent: no such file");
+    expect(&master.node, "app rm broken", &[], 0, "broken is stopped");
+    expect(&master.node, "app scale broken 1", &[], 1, "there is no app `broken`");
     write("env", "hunter24\n");
     assert!(!expect(&master.node, &apply, &[], 2, "line 1: expected NAME=VALUE").contains("hunter"));
     write("fleet.toml", &format!("{fleet}copys = 2\n"));
@@ -263,9 +269,9 @@ fn a_worker_runs_no_instance_for_an_open_master() {
     let master = NodeProcess::start(&["--advertise", "192.0.2.1:9101", "--insecure"]);
     let wary = TestProcess::spawn(&mut worker_command(&master.address(), "wary", &EXEC));
     wait_for_stderr(&wary, "runs no commands for it");
-    succeeds(&mut command(["run", "job", "--detach", "--to", &master.address(), "--", "sleep", "60"]));
+    succeeds(&mut command(["app", "run", "job", "--detach", "--to", &master.address(), "--", "sleep", "60"]));
     wait_until("the reason", || {
-        node(&master, "ps", &[]).1.contains("wary refuses commands from an unauthenticated master")
+        node(&master, "app ls", &[]).1.contains("wary refuses commands from an unauthenticated master")
     });
     let options = ["--allow-exec", "--allow-exec-from-anybody"];
     let _trusting = TestProcess::spawn(&mut worker_command(&master.address(), "trusting", &options));
@@ -280,7 +286,7 @@ fn a_restarted_worker_gets_its_instance_back_without_waiting_for_the_lease() {
     let start = || site.spawn(&format!("worker --master {} --allow-exec --name w --data-dir w", master.address()));
     let mut worker = start();
     wait_for("the worker", || master.worker("w"));
-    expect(&master.node, "run job --lease 3000", &["sleep", "60"], 0, "stops after 2100.0 s without a majority");
+    expect(&master.node, "app run job --lease 3000", &["sleep", "60"], 0, "stops after 2100.0 s without a majority");
     let before = settled(&master.node, "FENCE");
     worker.kill();
     let _worker = start();
@@ -293,7 +299,13 @@ fn an_instance_that_keeps_running_ends_when_its_master_comes_back_without_the_ap
     let mut master = TestMaster::start(&[]);
     let (name, script) = sleeper(3);
     let _worker = worker(&master, "w", &EXEC);
-    expect(&master.node, &format!("run {name} --keep-running --lease 1"), &["sh", "-c", &script], 0, "1 of 1 ready");
+    expect(
+        &master.node,
+        &format!("app run {name} --keep-running --lease 1"),
+        &["sh", "-c", &script],
+        0,
+        "1 of 1 ready",
+    );
     master.node.process.kill();
     watch(Duration::from_secs(2), || assert_eq!(sleepers(&name).len(), 1, "it outlives its lease"));
     // A master with an empty state knows of no apps, so it has no reason to request instance reports.
@@ -314,15 +326,15 @@ fn an_instance_waits_for_the_gpu_of_a_job_and_then_keeps_it_from_jobs() {
     expect(master, "submit --needs gpu=2 shell.run", &["sh", "-c", &wait], 0, "");
     wait_until("the job", || site.path("gate").exists());
     let script = "echo has gpu $CUDA_VISIBLE_DEVICES; exec sleep 60";
-    expect(master, "run model --needs gpu --slots 1 --detach", &["sh", "-c", script], 0, "stored");
-    wait_until("the reason", || node(master, "ps", &[]).1.contains("waiting for other jobs"));
+    expect(master, "app run model --needs gpu --slots 1 --detach", &["sh", "-c", script], 0, "stored");
+    wait_until("the reason", || node(master, "app ls", &[]).1.contains("waiting for other jobs"));
     fs::remove_file(&gate).unwrap();
-    wait_until("the instance", || node(master, "logs model", &[]).1.contains("has gpu 0"));
+    wait_until("the instance", || node(master, "app logs model", &[]).1.contains("has gpu 0"));
     let show = ["sh", "-c", "echo job has gpu $CUDA_VISIBLE_DEVICES"];
     expect(master, "submit --wait --needs gpu shell.run", &show, 0, "job has gpu 1");
-    expect(master, "workers", &[], 0, "gpu=1");
-    expect(master, "run other --needs tpu", &["sleep", "60"], 6, "w is missing a required resource");
-    expect(master, "run model --update --needs none --slots 0", &[], 0, "revision 2");
+    expect(master, "member ls --local", &[], 0, "gpu=1");
+    expect(master, "app run other --needs tpu", &["sleep", "60"], 6, "w is missing a required resource");
+    expect(master, "app run model --update --needs none --slots 0", &[], 0, "revision 2");
     expect(master, "submit --wait --needs gpu=2 --slots 4 shell.run", &show, 0, "job has gpu 0,1");
 }
 
@@ -333,6 +345,6 @@ fn an_instance_with_too_much_memory_is_killed_and_told_why() {
     let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
     let hog = ["sh", "-c", r"kept=$(head -c 100MB /dev/zero | tr '\0' x); sleep 60; true"];
-    expect(&master.node, "run hog --memory 50M --detach", &hog, 0, "stored");
-    wait_until("the reason", || node(&master.node, "ps", &[]).1.contains("more than its --memory"));
+    expect(&master.node, "app run hog --memory 50M --detach", &hog, 0, "stored");
+    wait_until("the reason", || node(&master.node, "app ls", &[]).1.contains("more than its --memory"));
 }

@@ -372,7 +372,7 @@ fn redis_is_used_over_tls_only_if_its_certificate_is_trusted() {
     one.share(&other);
     assert!(other.services.cache_counts().redis_hits > 0);
 
-    site.ok("cert --dir other");
+    site.ok("admin cert --output-dir other");
     fs::write(site.path("password"), "sesame").unwrap();
     let options = format!(
         "--redis-url rediss://127.0.0.1:{port} --redis-password-file password --redis-cert certs/client.pem \

@@ -19,7 +19,7 @@ use crate::support::{LineClient, NodeProcess, wait_until};
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 fn check(args: &str) -> Output {
-    command(["check"]).args(args.split_whitespace()).output().unwrap()
+    command(["class", "check"]).args(args.split_whitespace()).output().unwrap()
 }
 
 fn printed(args: &str) -> String {
@@ -43,7 +43,7 @@ fn findings(output: &Output) -> Vec<String> {
 }
 
 /// How long the checker waits for an answer, and for actions that a program takes on its own.
-const LIMITS: &str = "--timeout 6 --wait 20";
+const LIMITS: &str = "--timeout 6 --within 20";
 
 /// Runs all trials concurrently, since they spend most of their time waiting.
 fn try_all<T: Sync + std::fmt::Debug>(trials: &[T], trial: impl Fn(&T) -> Result<(), String> + Sync) {
@@ -198,7 +198,8 @@ fn cases_that_the_time_limit_cuts_short_are_not_reached() {
 fn other_cases_run_and_are_reported_while_the_supervisor_waits() {
     let node = loaded_master("");
     let supervisor = free_port();
-    let args = format!("check {} R-SILENCE S4 S2-CT01 --supervisor {supervisor} --timeout 20 --wait 600", node.port);
+    let args =
+        format!("class check {} R-SILENCE S4 S2-CT01 --supervisor {supervisor} --timeout 20 --within 600", node.port);
     let checker = TestProcess::spawn(&mut command(args.split(' ')));
     wait_until("the later case", || checker.stdout.text().contains("S2-CT01       passed"));
     wait_until("the verdict on the report, which takes two of them", || {
@@ -212,7 +213,7 @@ fn other_cases_run_and_are_reported_while_the_supervisor_waits() {
 #[ignore = "takes 10 s or more: .ci/run ignored"]
 fn a_lost_task_counts_as_found_when_the_worker_of_another_case_gets_it() {
     let node = loaded_master("");
-    let output = check(&format!("{} R-SILENCE R-LOST-TASK S3-CT06 --timeout 8 --wait 45 --format json", node.port));
+    let output = check(&format!("{} R-SILENCE R-LOST-TASK S3-CT06 --timeout 8 --within 45 --format json", node.port));
     assert_eq!(cases(&output)[1]["verdict"], "passed", "{:?}", findings(&output));
 }
 
@@ -271,7 +272,8 @@ fn a_failure_that_cannot_be_repeated_is_undecided_and_names_the_fresh_start() {
 #[test]
 fn a_worker_that_obeys_only_the_older_redirect_is_reported_as_of_2025_2() {
     let home = free_port();
-    let checker = TestProcess::spawn(&mut command(format!("check {home} --as worker S3-CT04 --timeout 2").split(' ')));
+    let checker =
+        TestProcess::spawn(&mut command(format!("class check {home} --as worker S3-CT04 --timeout 2").split(' ')));
     let mut master = home;
     wait_until("the end of the report", || {
         let ask = || {
@@ -422,7 +424,8 @@ fn the_first_exercise_of_2026_2_is_a_dialect() {
 #[test]
 fn a_worker_that_keeps_its_connection_after_a_redirect_is_told_so() {
     let home = free_port();
-    let checker = TestProcess::spawn(&mut command(format!("check {home} --as worker S3-CT04 {LIMITS}").split(' ')));
+    let checker =
+        TestProcess::spawn(&mut command(format!("class check {home} --as worker S3-CT04 {LIMITS}").split(' ')));
     wait_until("the checker's port", || LineClient::connect(home).is_ok());
     let mut worker = LineClient::connect(home).unwrap();
     worker.ask(r#"{"WORKER":"ALIVE","WORKER_UUID":"W"}"#);
@@ -619,7 +622,7 @@ fn a_request_for_help_has_the_address_unless_the_master_ignores_such_requests() 
 fn the_checker_acknowledges_the_return_of_a_worker() {
     let node = NodeProcess::start(&[]);
     let neighbour = free_port();
-    let args = format!("check {} S3-CT07 --neighbour {neighbour} --generation 2026-1 --wait 600", node.port);
+    let args = format!("class check {} S3-CT07 --neighbour {neighbour} --generation 2026-1 --within 600", node.port);
     let _checker = TestProcess::spawn(&mut command(args.split(' ')));
     wait_until("the checker's port", || LineClient::connect(neighbour).is_ok());
     let notice = r#"{"type":"notify_worker_returned","request_id":"9a07","payload":{"worker_id":"W"}}"#;
@@ -629,7 +632,7 @@ fn the_checker_acknowledges_the_return_of_a_worker() {
 #[test]
 fn a_native_worker_is_told_that_the_checker_tests_classroom_workers() {
     let home = free_port();
-    let args = format!("check {home} --as worker --timeout 0.5 --wait 600");
+    let args = format!("class check {home} --as worker --timeout 0.5 --within 600");
     let mut checker = TestProcess::spawn(&mut command(args.split(' ')));
     wait_until("the checker's port", || LineClient::connect(home).is_ok());
     let mut worker = LineClient::connect(home).unwrap();

@@ -43,8 +43,10 @@ fn check(program: &str, arguments: &str, peers: &str) -> (Vec<String>, String) {
     };
     let output = |line| node(line).output().unwrap().stdout;
     let addresses = format!("--neighbour {first} --neighbour {second} --collector {collector}");
-    output(format!("manifest create --group-label 7 --host 127.0.0.1 --port {port} --collector 127.0.0.1:{collector}"));
-    fs::write(dir.path().join("checker.json"), output(format!("check --print-manifest {addresses}"))).unwrap();
+    output(format!(
+        "class manifest create --group-label 7 --host 127.0.0.1 --port {port} --collector 127.0.0.1:{collector}"
+    ));
+    fs::write(dir.path().join("checker.json"), output(format!("class check --print-manifest {addresses}"))).unwrap();
     let is_worker = arguments.ends_with("worker");
     let _program = match program {
         "plain worker" => TestProcess::spawn(&mut node(format!("worker --ephemeral --master 127.0.0.1:{port}"))),
@@ -64,7 +66,7 @@ fn check(program: &str, arguments: &str, peers: &str) -> (Vec<String>, String) {
     wait_until("the master", || is_worker || LineClient::connect(port).is_ok());
     drop(turn);
     let report = output(format!(
-        "check {port} {arguments} {addresses} --generation 2026-2 --timeout 20 --wait 60 --format json"
+        "class check {port} {arguments} {addresses} --generation 2026-2 --timeout 20 --within 60 --format json"
     ));
     let report: Value = serde_json::from_slice(&report).unwrap();
     let mut findings = Vec::new();

@@ -202,8 +202,9 @@ fn check(habits: &TeamHabits, is_worker: bool, is_thorough: bool) -> Value {
     let output = thread::scope(|scope| {
         scope.spawn(|| serve(partner, habits.generation, &listeners, &is_done));
         let mut checker = std::env::var("MUTIRAO_CHECKER").map_or_else(|_| command([""; 0]), Command::new);
-        let output =
-            checker.args(format!("check {target} {cases} --wait {wait} --format json").split_whitespace()).output();
+        let output = checker
+            .args(format!("class check {target} {cases} --within {wait} --format json").split_whitespace())
+            .output();
         is_done.store(true, SeqCst);
         output.unwrap()
     });

@@ -26,7 +26,7 @@ fn example_on(port: u16, name: &str, argument: &str) -> TestProcess {
 #[ignore = "needs python3: .ci/run ignored"]
 fn the_peer_passes_the_checker_and_is_alive_until_it_ends() {
     let mut peer = example("peer.py", "7");
-    let output = command(["check", &peer.address(), "--timeout=20", "--format=json"]).output().unwrap();
+    let output = command(["class", "check", &peer.address(), "--timeout=20", "--format=json"]).output().unwrap();
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     let others = report["cases"].as_array().unwrap().iter().filter(|case| case["verdict"] != "passed");
     // Only R-HEARTBEAT does not pass, because peer.py answers heartbeats but sends none.

@@ -9,7 +9,8 @@ use crate::support::{LineClient, NodeProcess, wait_until};
 
 fn partner(options: &str) -> (TestProcess, TempDir) {
     let dir = TempDir::new().unwrap();
-    let process = TestProcess::spawn(command(format!("partner --generation {options}").split(' ')).current_dir(&dir));
+    let process =
+        TestProcess::spawn(command(format!("class partner --generation {options}").split(' ')).current_dir(&dir));
     wait_until("the start", || !process.stderr.text().is_empty());
     (process, dir)
 }
@@ -98,6 +99,6 @@ fn options_that_cannot_work_are_refused() {
     for (options, cause) in
         [("seed --master 127.0.0.1:1", "no workers"), ("2026-1 --host 0.0.0.0", "is sent to other nodes")]
     {
-        fails(format!("partner --generation {options}").split(' '), 2, cause);
+        fails(format!("class partner --generation {options}").split(' '), 2, cause);
     }
 }

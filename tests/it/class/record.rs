@@ -46,7 +46,7 @@ fn every_byte_is_passed_on_and_recorded_also_after_a_half_close() {
     let directory = tempfile::tempdir().unwrap();
     let to = server.local_addr().unwrap().to_string();
     let file = directory.path().join("talk");
-    let mut relay = listening(command(["listen", "--to", &to, "--out"]).arg(&file));
+    let mut relay = listening(command(["class", "record", "--to", &to, "--output"]).arg(&file));
     let sent = [b"{\"TOKEN\":\"hush\"}\r\n\xff\x1b[2J\n\n", "é".repeat(600_000).as_bytes()].concat();
     std::thread::spawn(move || {
         let mut link = server.accept().unwrap().0;
@@ -79,7 +79,7 @@ fn every_byte_is_passed_on_and_recorded_also_after_a_half_close() {
 fn diagrams_fold_interleaved_repeats_and_escape_text() {
     let idle = |conn| (conn, json!({"WORKER":"ALIVE"}), json!({"TASK":"NO_TASK"}));
     let file = recording(&[idle(1), idle(2), idle(1), idle(2), idle(1), (1, json!({"type":"<b>;\n"}), json!(7))]);
-    let draw = |option| printed(0, &["listen", "--read", file.to_str().unwrap(), option]);
+    let draw = |option| printed(0, &["class", "record", "--read", file.to_str().unwrap(), option]);
     let mermaid = draw("--diagram=mermaid");
     let arrows: Vec<&str> = mermaid.lines().skip(4).map(str::trim).collect();
     assert_eq!(arrows[..4], ["p0->>p1: ALIVE ×3", "p1->>p0: NO_TASK ×3", "p2->>p1: ALIVE ×2", "p1->>p2: NO_TASK ×2"]);
@@ -93,7 +93,7 @@ fn a_replayed_server_uses_live_ids_and_expects_its_own_echoed() {
     let line = |kind, id| json!({"type":kind,"request_id":id});
     let file = recording(&[(1, line("a", "old"), line("b", "old")), (1, line("c", "old"), line("d", "own"))]);
     for (second, code, verdict) in [("new", 0, "differences: 0"), ("x", 1, r#".request_id is "x", expected "new""#)] {
-        let mut server = listening(command(["replay", "--port=0", "--timeout=20"]).arg(&file));
+        let mut server = listening(command(["class", "replay", "--port=0", "--timeout=20"]).arg(&file));
         let mut client = server.client();
         assert_eq!(client.ask(&line("a", "new").to_string()), line("b", "new"));
         client.send_line(r#"{"type":"heartbeat"}"#);
@@ -120,12 +120,12 @@ fn a_replayed_client_reports_differences() {
         ("--conn=3", 1, "DIFFERS: expected {"),
         ("--server=X", 2, "W3 -> M"),
     ] {
-        let text = printed(code, &["replay", file, "--to", &node.address(), "--timeout=20", option]);
+        let text = printed(code, &["class", "replay", file, "--to", &node.address(), "--timeout=20", option]);
         assert!(text.contains(expected), "{text}");
     }
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let to = silent.local_addr().unwrap().to_string();
-    assert!(printed(1, &["replay", file, "--to", &to, "--timeout=0.3"]).contains("stopped at step"));
+    assert!(printed(1, &["class", "replay", file, "--to", &to, "--timeout=0.3"]).contains("stopped at step"));
 }
 
 #[test]
@@ -134,11 +134,11 @@ fn mistakes_are_named_and_no_file_is_overwritten() {
     let port = free_port().to_string();
     let file = file.to_str().unwrap();
     let to = format!("127.0.0.1:{port}");
-    assert!(printed(1, &["listen", "--read", file]).contains("no message"));
+    assert!(printed(1, &["class", "record", "--read", file]).contains("no message"));
     fs::write(file, "\nhello\n").unwrap();
-    assert!(printed(2, &["listen", "--to", &to, "--out", file]).contains("cannot create"));
-    assert!(printed(2, &["listen", "--read", file]).contains(":2: not a record"));
-    assert!(printed(2, &["listen", "--to", &to, "--port", &port]).contains("connect to itself"));
+    assert!(printed(2, &["class", "record", "--to", &to, "--output", file]).contains("cannot create"));
+    assert!(printed(2, &["class", "record", "--read", file]).contains(":2: not a record"));
+    assert!(printed(2, &["class", "record", "--to", &to, "--port", &port]).contains("connect to itself"));
 }
 
 fn starter(name: &str, args: &[&str]) -> Command {
@@ -164,7 +164,9 @@ fn the_starters_work_with_each_other_and_with_a_node() {
     });
     wait_until("the results at master.py", || done("ana") && done("bia"));
     wait_until("the results at the node", || {
-        printed(0, &["jobs", "--to", &node.address()]).lines().any(|line| line.split_whitespace().eq(["OK", "2"]))
+        printed(0, &["job", "ls", "--local", "--summary", "--to", &node.address()])
+            .lines()
+            .any(|line| line.split_whitespace().eq(["OK", "2"]))
     });
     drop(workers);
 
@@ -185,8 +187,10 @@ fn the_starters_pass_sprints_1_and_2() {
     // A worker reaches S2-CT02 only through a redirect, which belongs to sprint 3.
     let cases = ["S1", "S2-CT01", "S2-CT03", "S2-CT04", "S2-CT05", "S2-CT02"];
     for (address, role, cases) in [(checker, "worker", &cases[..5]), (master.address(), "master", &cases[..])] {
-        let report =
-            printed(0, &[&["check", &address, "--as", role, "--generation=2026-1", "--timeout=20"], cases].concat());
+        let report = printed(
+            0,
+            &[&["class", "check", &address, "--as", role, "--generation=2026-1", "--timeout=20"], cases].concat(),
+        );
         let passed = report.lines().filter(|line| line.split_whitespace().nth(1) == Some("passed"));
         assert_eq!(passed.count(), cases.len(), "{report}");
     }

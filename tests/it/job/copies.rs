@@ -145,10 +145,10 @@ fn files_and_the_longest_parameters_and_results_are_copied() {
     let _worker = worker_for(&second, "w2");
     let to = second.address();
     for key in ["done", "waiting"] {
-        succeeds(&mut site.command(&format!("result --to {to} --key {key} --wait --save {key}")));
+        succeeds(&mut site.command(&format!("job show --to {to} --key {key} --wait --output {key}")));
         assert!(fs::read(site.path(key)).unwrap() == fs::read(site.path("in")).unwrap(), "{key}");
     }
-    site.ok(&format!("result --to {to} --key tree --wait --save-dir saved"));
+    site.ok(&format!("job show --to {to} --key tree --wait --output-dir saved"));
     assert!(site.path("saved/copy/empty").is_dir());
     echoes.iter().for_each(|(job, params)| assert!(second.result(job)["RESULT"] == *params));
 }

@@ -372,11 +372,11 @@ fn the_command_line_submits_asks_cancels_and_lists() {
     assert!(submitted.status.success(), "{submitted:?}");
     let answer: Value = serde_json::from_slice(&submitted.stdout).expect("one line of JSON");
     let id = answer["JOB_ID"].as_str().expect("an id").to_owned();
-    assert!(text(&node(&["result", &id]).stdout).contains("QUEUED"));
-    assert!(text(&node(&["jobs"]).stdout).contains('1'));
+    assert!(text(&node(&["job", "show", &id]).stdout).contains("QUEUED"));
+    assert!(text(&node(&["job", "ls", "--local", "--summary"]).stdout).contains('1'));
     let bad = node(&["submit", "sleep.run", "{ms:1}"]);
     assert_eq!(bad.status.code(), Some(2), "{bad:?}");
-    let cancelled = node(&["cancel", "--key", "mine"]);
+    let cancelled = node(&["job", "cancel", "--key", "mine"]);
     assert!(text(&cancelled.stdout).contains("CANCELLED"), "{cancelled:?}");
     assert_eq!(master.count("CANCELLED"), 1);
 }
@@ -570,7 +570,7 @@ fn a_saturated_node_without_help_redirects_submitters_that_follow_redirects() {
     assert_eq!(submit(json!({}))["STATUS"], "QUEUED", "who does not follow is queued");
     assert_eq!(submit(json!({"FOLLOW": true, "HOPS": 3}))["STATUS"], "QUEUED", "three hops are enough");
     assert!(peer.requests("SUBMIT").is_empty(), "nothing is passed on behind a client's back");
-    let ran = run(["submit", "--to", &full.address(), "--follow", "--key", "mine", "nobody"]);
+    let ran = run(["submit", "--to", &full.address(), "--redirect", "--key", "mine", "nobody"]);
     assert_eq!((ran.status.code(), text(&ran.stdout).as_str()), (Some(0), "scripted-1-0 QUEUED\n"), "{ran:?}");
     let asked = peer.requests("SUBMIT");
     assert!(matches!(asked.as_slice(), [one] if one["HOPS"] == 1 && one["KEY"] == "mine"), "{asked:?}");

@@ -141,8 +141,6 @@ fn a_running_command_is_followed_from_its_first_line_at_home_and_on_a_borrowed_s
         pair.wait_starts(name, 1);
         let mut follower = TestProcess::spawn(&mut master.node.command(&format!("job show {job} --follow")));
         wait_until("the earlier output", || follower.stdout.lines() == ["1"]);
-        let (old, _) = exits(6, &mut master.node.command(&format!("result {job} --wait=0.1 --output")));
-        assert!(old.starts_with(&job), "the old spelling prints nothing earlier: {old}");
         pair.open(&format!("{name}1"));
         wait_until("the next line", || follower.stdout.lines() == ["1", "2"]);
         pair.open(&format!("{name}2"));

@@ -86,7 +86,7 @@ fn a_user_changes_only_its_own_jobs() {
     let worker = format!("worker --master {to} --port 0 --ephemeral --allow-exec --secret-file {}", keys.path);
     let _worker = TestProcess::spawn(&mut command(words(&worker)));
     let run = |user: &str, line: &str| {
-        let token = format!("token --secret-file {} --subject {user} --role user --method shell.run", keys.path);
+        let token = format!("admin token --secret-file {} --subject {user} --role user --method shell.run", keys.path);
         let file = keys.file(user, succeeds(&mut command(words(&token))).trim());
         let output = command(words(line)).env("NODE_TO", &to).env("NODE_TOKEN_FILE", file).output().unwrap();
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()

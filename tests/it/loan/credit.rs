@@ -23,7 +23,7 @@ fn counter(master: &TestMaster, key: &str) -> u64 {
 }
 
 fn totals(master: &TestMaster) -> String {
-    succeeds(&mut command(["loans", &master.address(), "--totals"]))
+    succeeds(&mut command(["loan", "ls", "--local", &master.address(), "--totals"]))
 }
 
 fn stop(master: &mut TestMaster) {

@@ -92,12 +92,12 @@ fn exists(process: i32) -> bool {
 }
 
 /// Spawns `node lock run` with the given options and command. The lease TTL defaults to one hour.
-fn elect(to: &str, options: &[&str], words: &[&str]) -> TestProcess {
-    TestProcess::spawn(&mut elect_command(to, options, words))
+fn spawn_holder(to: &str, options: &[&str], words: &[&str]) -> TestProcess {
+    TestProcess::spawn(&mut holder_command(to, options, words))
 }
 
-fn elect_command(to: &str, options: &[&str], words: &[&str]) -> Command {
-    let head = ["elect", "job", "--to", to];
+fn holder_command(to: &str, options: &[&str], words: &[&str]) -> Command {
+    let head = [if options.contains(&"--every") { "schedule" } else { "lock" }, "run", "job", "--to", to];
     let ttl = if options.contains(&"--ttl") { &[][..] } else { &["--ttl", "1h"] };
     command(head.iter().chain(ttl).chain(options).chain(&["--"]).chain(words))
 }
@@ -105,7 +105,7 @@ fn elect_command(to: &str, options: &[&str], words: &[&str]) -> Command {
 /// Spawns a lock contender whose command writes to the journal.
 fn writer(to: &str, ttl: &str, journal: &WriterJournal) -> TestProcess {
     let path = journal.path();
-    elect(to, &["--ttl", ttl], &["sh", "-c", WRITER, "writer", path.to_str().expect("a path"), ":"])
+    spawn_holder(to, &["--ttl", ttl], &["sh", "-c", WRITER, "writer", path.to_str().expect("a path"), ":"])
 }
 
 fn child_of(process: u32) -> u32 {
@@ -136,7 +136,7 @@ fn environment_input_outputs_and_exit_codes_pass() {
     let node = master();
     let script =
         r#"echo "$MUTIRAO_LEASE $MUTIRAO_FENCE $MUTIRAO_HOLDER ${MUTIRAO_TICK-none} $OWN"; cat; echo err >&2; exit 3"#;
-    let mut child = elect_command(&node.address(), &[], &["sh", "-c", script])
+    let mut child = holder_command(&node.address(), &[], &["sh", "-c", script])
         .env("OWN", "inherited")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -153,7 +153,7 @@ fn environment_input_outputs_and_exit_codes_pass() {
     assert_eq!((rest, output.stderr.as_slice(), output.status.code()), ("from stdin\n", &b"err\n"[..], Some(3)));
     assert!(lease(&node).is_null(), "it is released");
 
-    let code = |words: &[&str]| elect(&node.address(), &[], words).wait().0.code();
+    let code = |words: &[&str]| spawn_holder(&node.address(), &[], words).wait().0.code();
     assert_eq!(code(&["sh", "-c", "kill -9 $$"]), Some(137));
     assert_eq!(code(&["no-such-command-here"]), Some(127));
     assert_eq!(code(&["/etc/passwd"]), Some(126));
@@ -165,21 +165,21 @@ fn environment_input_outputs_and_exit_codes_pass() {
 fn wrong_command_lines_are_refused_with_what_was_expected() {
     let long = "x".repeat(65);
     for (args, expected) in [
-        (&["elect", "job"][..], "COMMAND"),
-        (&["elect", "job", "--ttl", "0.5", "--", "true"], "expected 1 s to 1 h"),
-        (&["elect", "job", "--ttl", "2h", "--", "true"], "expected 1 s to 1 h"),
-        (&["elect", &long, "--", "true"], "1 to 64 bytes"),
-        (&["elect", "job", "--to", "91010", "--", "true"], "port"),
-        (&["elect", "job", "--every", "1.5", "--", "true"], "whole seconds"),
-        (&["elect", "job", "--grace", "5", "--", "true"], "a quarter of --ttl"),
-        (&["elect", "job", "--missed", "skip", "--", "true"], "--every"),
-        (&["lease"], "ls"),
+        (&["lock", "run", "job"][..], "COMMAND"),
+        (&["lock", "run", "job", "--ttl", "0.5", "--", "true"], "expected 1 s to 1 h"),
+        (&["lock", "run", "job", "--ttl", "2h", "--", "true"], "expected 1 s to 1 h"),
+        (&["lock", "run", &long, "--", "true"], "1 to 64 bytes"),
+        (&["lock", "run", "job", "--to", "91010", "--", "true"], "port"),
+        (&["schedule", "run", "job", "--every", "1.5", "--", "true"], "whole seconds"),
+        (&["lock", "run", "job", "--grace", "5", "--", "true"], "a quarter of --ttl"),
+        (&["schedule", "run", "job", "--missed", "skip", "--", "true"], "--every"),
+        (&["lock"], "ls"),
         (&["__guard"], "not a command"),
         (&["__guard-exec", "1"], "not a command"),
     ] {
         fails(args, 2, expected);
     }
-    for what in [&["completions", "bash"][..], &["completions", "zsh"], &["man"], &["--help"]] {
+    for what in [&["tool", "completions", "bash"][..], &["tool", "completions", "zsh"], &["tool", "man"], &["--help"]] {
         let text = String::from_utf8_lossy(&run(what).stdout).into_owned();
         let hidden = ["guard", "elect-exec", "elect__exec"];
         assert!(text.contains("schedule") && !hidden.iter().any(|word| text.contains(word)), "{what:?}");
@@ -193,7 +193,8 @@ fn signals_reach_the_command_and_end_a_waiter() {
     let script = r#"for s in INT TERM HUP QUIT USR1 USR2; do trap "echo $s; [ $s = TERM ] && exit 7" $s; done
         echo "$MUTIRAO_FENCE start $$" >> "$1"; while :; do sleep 0.02; done"#;
     let path = journal.path();
-    let mut holder = elect(&node.address(), &["--ttl", "1h"], &["sh", "-c", script, "signals", path.to_str().unwrap()]);
+    let mut holder =
+        spawn_holder(&node.address(), &["--ttl", "1h"], &["sh", "-c", script, "signals", path.to_str().unwrap()]);
     journal.wait_starts(1);
     let mut waiting = writer(&node.address(), "1h", &journal);
     wait_until("it to say who holds it", || waiting.stderr.text().contains("is held by"));
@@ -227,7 +228,7 @@ fn a_killed_holder_is_replaced_and_leaves_no_processes() {
     let path = journal.path();
     let words = ["sh", "-c", &script, "writer", path.to_str().unwrap(), ":"];
     let mut candidates: Vec<TestProcess> =
-        (0..3).map(|nth| elect(&masters.address(nth), &["--ttl", "1h", "--grace", "0.1"], &words)).collect();
+        (0..3).map(|nth| spawn_holder(&masters.address(nth), &["--ttl", "1h", "--grace", "0.1"], &words)).collect();
     let (fence, first) = journal.wait_starts(1);
     let grandchildren = wait_for("two grandchildren", || {
         let text = fs::read_to_string(&children).ok()?;
@@ -401,7 +402,8 @@ fn a_schedule_runs_each_tick_once_whoever_fails() {
     let script = r#"echo "$MUTIRAO_TICK $MUTIRAO_FENCE $MUTIRAO_HOLDER" >> "$1"; exit 4"#;
     let words = ["sh", "-c", script, "tick", path.to_str().unwrap()];
     let options = ["--ttl", "3s", "--every", "1s"];
-    let mut candidates: Vec<TestProcess> = (0..3).map(|nth| elect(&masters.address(nth), &options, &words)).collect();
+    let mut candidates: Vec<TestProcess> =
+        (0..3).map(|nth| spawn_holder(&masters.address(nth), &options, &words)).collect();
     wait_until("two ticks", || ticks(&path).len() >= 2);
     let text = fs::read_to_string(&path).unwrap();
     let holder = candidates.iter().position(|it| text.contains(&format!("-{}-", it.id()))).unwrap();
@@ -420,7 +422,7 @@ fn a_schedule_runs_each_tick_once_whoever_fails() {
     assert!(all.windows(2).all(|pair| pair[0] < pair[1]), "a tick was run twice: {all:?}");
     // The third candidate may have claimed a tick that it has not written yet.
     wait_until("the lease to be listed with a tick that has run", || {
-        let text = masters.node(2).ok("lease ls");
+        let text = masters.node(2).ok("lock ls --all");
         text.contains("job") && ticks(&path).iter().any(|(tick, _)| text.contains(&format!(" {tick} ")))
     });
 }
@@ -444,7 +446,7 @@ fn missed_ticks_are_run_once_or_skipped() {
     let timetable = |name: &str, missed: &str| {
         let script = r#"echo "$MUTIRAO_TICK $MUTIRAO_FENCE" >> "$1""#;
         let address = node.address();
-        let args = ["elect", name, "--to", &address, "--every", "1h", "--missed", missed, "--"];
+        let args = ["schedule", "run", name, "--to", &address, "--every", "1h", "--missed", missed, "--"];
         let words = ["sh", "-c", script, "tick", path.to_str().unwrap()];
         TestProcess::spawn(&mut command(args.iter().chain(&words)))
     };
@@ -477,10 +479,10 @@ fn a_schedule_blocked_by_a_tick_from_a_wrong_clock_resumes_once_it_is_reset() {
     assert_eq!(request("TICK", json!({"FENCE": fence, "TICK": unix + 3000}))["TICK"], unix + 3000);
     request("RELEASE", json!({"FENCE": fence}));
     let address = node.address();
-    let args = ["elect", "report", "--to", &address, "--ttl", "1s", "--every", "1s", "--", "echo", "it runs"];
+    let args = ["schedule", "run", "report", "--to", &address, "--ttl", "1s", "--every", "1s", "--", "echo", "it runs"];
     let timetable = TestProcess::spawn(&mut command(args));
     wait_until("it to wait", || timetable.stderr.text().contains("ahead of this one; waiting until then"));
-    succeeds(&mut command(["lease", "reset", "report", "--to", &address]));
+    succeeds(&mut command(["schedule", "reset", "report", "--to", &address]));
     wait_until("it to go on", || timetable.stdout.text().contains("it runs"));
 }
 
@@ -488,7 +490,7 @@ fn a_schedule_blocked_by_a_tick_from_a_wrong_clock_resumes_once_it_is_reset() {
 fn on_a_terminal_the_command_reads_and_what_is_typed_reaches_it_once() {
     let node = master();
     let script = r#"trap 'echo "INT $((n += 1))"' INT; read line; echo "read $line"; while :; do sleep 0.02; done"#;
-    let mut terminal = Terminal::start(&elect_command(&node.address(), &[], &["sh", "-c", script]), 80, 24);
+    let mut terminal = Terminal::start(&holder_command(&node.address(), &[], &["sh", "-c", script]), 80, 24);
     terminal.press(b"hello\n");
     wait_until("it to have read", || terminal.screen().rows().iter().any(|row| row.contains("read hello")));
     terminal.press(&[3]);
@@ -509,7 +511,7 @@ fn a_command_that_becomes_another_user_keeps_the_lease_until_it_has_ended() {
     let journal = WriterJournal::new();
     let path = journal.path();
     let script = r#"echo "$MUTIRAO_FENCE start $$" >> "$1"; setpriv --reuid 12345 sleep 4; true"#;
-    let inner = elect_command(&node.address(), &["--ttl", "1s"], &["sh", "-c", script, "job", path.to_str().unwrap()]);
+    let inner = holder_command(&node.address(), &["--ttl", "1s"], &["sh", "-c", script, "job", path.to_str().unwrap()]);
     let mut outer = command([] as [&str; 0]);
     let program = outer.get_program().to_owned();
     outer = Command::new(drop_kill[0]);

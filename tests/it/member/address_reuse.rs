@@ -17,11 +17,16 @@ fn ask(site: &SecuredDir, node: &NodeProcess, line: &str) -> String {
 }
 
 fn waits_for_key(site: &SecuredDir, node: &NodeProcess, key: &str) {
-    wait_until(key, || ask(site, node, "keys").contains(key));
+    wait_until(key, || ask(site, node, "value ls").contains(key));
 }
 
 fn is_revoked(site: &SecuredDir, node: &NodeProcess, token: &str) -> bool {
-    !site.command(&format!("jobs --to {} --token-file {token}", node.address())).output().unwrap().status.success()
+    !site
+        .command(&format!("job ls --local --summary --to {} --token-file {token}", node.address()))
+        .output()
+        .unwrap()
+        .status
+        .success()
 }
 
 fn peer(port: u16) -> String {
@@ -32,8 +37,11 @@ fn peer(port: u16) -> String {
 fn cluster_with_dead_member(site: &SecuredDir, options: &str, reused: u16) -> NodeProcess {
     let live = master(site, "live", free_port(), options);
     let mut dead = master(site, "dead", reused, &peer(live.port));
-    wait_until("a group of two", || ask(site, &live, "members").matches("ALIVE").count() == 2);
-    ask(site, &live, "publish of-live 1");
+    wait_until("a group of two", || {
+        let list = ask(site, &live, "member ls --local");
+        list.lines().filter(|row| row.contains("master, ") && row.contains("ALIVE")).count() == 2
+    });
+    ask(site, &live, "value set of-live 1");
     waits_for_key(site, &dead, "of-live");
     dead.process.kill();
     live
@@ -48,10 +56,10 @@ fn another_cluster_at_a_remembered_or_configured_address_shares_nothing_until_it
         let options = if is_configured { peer(reused) } else { String::new() };
         let mut live = cluster_with_dead_member(&site, &options, reused);
         let trial = master(&site, "trial", free_port(), "");
-        ask(&site, &trial, "publish of-trial 1");
+        ask(&site, &trial, "value set of-trial 1");
         for (node, name) in [(&live, "live-token"), (&trial, "trial-token")] {
             site.token(name, "--role client");
-            ask(&site, node, &format!("token revoke {name}"));
+            ask(&site, node, &format!("admin revoke {name}"));
             assert!(is_revoked(&site, node, name));
         }
         let stranger = master(&site, "stranger", reused, &peer(trial.port));
@@ -61,13 +69,16 @@ fn another_cluster_at_a_remembered_or_configured_address_shares_nothing_until_it
         live.process.kill();
         let live = master(&site, "live", live.port, &options);
         wait_for_stderr(&live.process, "belongs to another cluster");
-        assert!(ask(&site, &live, "nodes --json").contains("belongs to another cluster"));
-        assert!(!ask(&site, &stranger, "nodes").contains(&live.address()));
-        assert!(!ask(&site, &live, "keys").contains("of-trial") && !ask(&site, &stranger, "keys").contains("of-live"));
+        assert!(ask(&site, &live, "status --json").contains("belongs to another cluster"));
+        assert!(!ask(&site, &stranger, "status").contains(&live.address()));
+        assert!(
+            !ask(&site, &live, "value ls").contains("of-trial")
+                && !ask(&site, &stranger, "value ls").contains("of-live")
+        );
         assert!(!is_revoked(&site, &live, "trial-token") && !is_revoked(&site, &stranger, "live-token"));
 
         let _bridge = if is_configured {
-            ask(&site, &live, &format!("join {}", stranger.address()));
+            ask(&site, &live, &format!("member join {}", stranger.address()));
             None
         } else {
             Some(master(&site, "bridge", free_port(), &format!("{} {}", peer(live.port), peer(trial.port))))
@@ -88,11 +99,11 @@ fn a_lone_master_is_refused_if_it_has_values_of_its_own_and_accepted_when_it_is_
     let mut live = cluster_with_dead_member(&site, "", reused);
     live.process.kill();
     let mut lone = master(&site, "lone", reused, "");
-    ask(&site, &lone, "publish of-lone 1");
+    ask(&site, &lone, "value set of-lone 1");
     let live = master(&site, "live", live.port, "");
     wait_for_stderr(&live.process, "it has shared values of its own");
     lone.process.kill();
     let fresh = master(&site, "lone", reused, "--fresh");
     waits_for_key(&site, &fresh, "of-live");
-    assert!(!ask(&site, &live, "keys").contains("of-lone"));
+    assert!(!ask(&site, &live, "value ls").contains("of-lone"));
 }

@@ -170,12 +170,12 @@ fn a_master_joins_later_through_any_member_and_leaves_at_its_own_request() {
     let options = ["--name", "late", "--peer", &peer, "--data-dir", state.path().to_str().unwrap()];
     let late = NodeProcess::start(&[&options[..], &NO_TIMEOUTS[..]].concat());
     masters.wait_voters(3);
-    succeeds(&mut command(["leave", "--to", &late.address()]));
+    succeeds(&mut command(["member", "leave", "--to", &late.address()]));
     masters.wait_voters(2);
     wait_until("it to have no group", || late.ask(r#"{"TASK":"ELECT"}"#)["STATE"] == "NONE");
     // The master is not readmitted automatically, although its peers are in the group. An operator's command readmits
     // it.
-    succeeds(&mut command(["join", &masters.address(0), "--to", &late.address()]));
+    succeeds(&mut command(["member", "join", &masters.address(0), "--to", &late.address()]));
     masters.wait_voters(3);
 }
 
@@ -193,7 +193,7 @@ fn only_an_operator_removes_a_member_that_has_shut_down() {
     let count = |answer: &Value| answer["VOTERS"].as_array().map_or(0, Vec::len);
     assert_eq!(count(&masters.ask(leader, &json!({"TASK": "ELECT"}))), 3, "a goodbye removes nobody");
     let name = format!("m{gone}");
-    succeeds(&mut command(["remove", name.as_str(), "--to", &masters.address(leader)]));
+    succeeds(&mut command(["member", "rm", name.as_str(), "--to", &masters.address(leader)]));
     masters.wait_voters(2);
     // When the removed master comes back, it learns of its removal and joins as a new member.
     masters.start(gone);
@@ -207,7 +207,7 @@ fn the_leadership_is_handed_over_on_request() {
     let leader = masters.wait_leader();
     let heir = (leader + 1) % 3;
     let name = format!("m{heir}");
-    succeeds(&mut command(["lead", name.as_str(), "--to", &masters.address((leader + 2) % 3)]));
+    succeeds(&mut command(["member", "lead", name.as_str(), "--to", &masters.address((leader + 2) % 3)]));
     assert_eq!(masters.wait_leader(), heir);
 }
 
@@ -233,16 +233,16 @@ fn forced_recovery_needs_confirmation_and_keeps_the_ledger() {
     let mut masters = MasterGroup::started(3, &NO_TIMEOUTS);
     assert_eq!(masters.set(0, "capacity", 44)["RESPONSE"], "OK");
     wait_until("all to have it", || masters.ask(0, &json!({"TASK": "LOAD"}))["CAPACITY"] == 44);
-    let sound = run(["recover", "--to", &masters.address(0)]);
+    let sound = run(["member", "recover", "--to", &masters.address(0)]);
     assert_eq!(sound.status.code(), Some(1), "{sound:?}");
     masters.kill(1);
     masters.kill(2);
     wait_until("the majority to be missed", || masters.ask(0, &json!({"TASK": "ELECT"}))["QUORUM"] == false);
-    let warned = run(["recover", "--to", &masters.address(0)]);
+    let warned = run(["member", "recover", "--to", &masters.address(0)]);
     let text = String::from_utf8_lossy(&warned.stdout).into_owned();
     assert!(warned.status.code() == Some(1) && text.contains("last resort"), "{warned:?}");
     let confirm = text.split("--confirm ").nth(1).expect("how to go on").trim().to_owned();
-    succeeds(&mut command(["recover", "--to", &masters.address(0), "--confirm", &confirm]));
+    succeeds(&mut command(["member", "recover", "--to", &masters.address(0), "--confirm", &confirm]));
     wait_until("it to lead alone", || masters.ask(0, &json!({"TASK": "ELECT"}))["STATE"] == "LEADER");
     assert_eq!(masters.get(0, "capacity"), 44);
 }
@@ -405,7 +405,8 @@ fn a_waiter_that_gives_up_is_not_granted_the_lease_at_any_master() {
     let acquire = |holder: &str, wait: u64| json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": "x", "HOLDER": holder, "TTL_MS": 60_000, "WAIT_MS": wait});
     let held = masters.ask(leader, &acquire("a", 0));
     for nth in [follower, leader] {
-        let mut gone = TestProcess::spawn(&mut command(["elect", "x", "--to", &masters.address(nth), "--", "true"]));
+        let mut gone =
+            TestProcess::spawn(&mut command(["lock", "run", "x", "--to", &masters.address(nth), "--", "true"]));
         wait_until("it to wait", || gone.stderr.text().contains("waiting"));
         // The waiter reports that it waits after a first, non-blocking request. Its next request then queues at the
         // leader, ahead of this one.

@@ -26,13 +26,13 @@ fn a_drained_worker_finishes_its_job_and_gets_nothing_until_it_is_resumed() {
     let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &[]);
     let running = master.submit("sleep", json!({"ms": 300}));
-    assert!(master.node.ok("drain w").starts_with("w is drained"));
+    assert!(master.node.ok("member drain --local w").starts_with("w is drained"));
     let waiting = master.submit("sleep", json!({"ms": 1}));
     assert_eq!(master.result(&running)["STATUS"], "OK");
     assert!(master.node.ok(&format!("why {waiting}")).contains("is draining"));
     assert!(master.node.ok("why w").contains("DRAINING: an administrator drained the worker"));
     assert_eq!(master.ask(&json!({"TASK": "CALL", "SERVICE": "sleep", "PARAMS": {"ms": 1}}))["RESPONSE"], "ERROR");
-    master.node.ok("resume w");
+    master.node.ok("member resume --local w");
     assert_eq!(master.result(&waiting)["STATUS"], "OK");
 
     assert_eq!(control(&master, "RESUME", "w")["ERROR"], "WRONG_STATE");
@@ -49,23 +49,25 @@ fn a_worker_of_the_classroom_stays_drained_after_the_master_has_forgotten_it() {
     let alive = json!({"WORKER": "ALIVE", "WORKER_UUID": "W-1"});
     let mut link = master.node.client();
     link.ask(&alive.to_string());
-    master.node.ok("drain W-1");
+    master.node.ok("member drain --local W-1");
     drop(link);
     let job = master.submit("query", json!({"USER": "ana"}));
     wait_until("the worker to be forgotten", || master.worker("W-1").is_none());
     let mut link = master.node.client();
     assert_eq!(link.ask(&alive.to_string())["TASK"], "NO_TASK");
     assert!(master.node.ok(&format!("why {job}")).contains("is draining"));
-    master.node.ok("resume W-1");
+    master.node.ok("member resume --local W-1");
     assert_eq!(link.ask(&alive.to_string())["USER"], "ana");
 }
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn either_side_ends_a_loan_without_losing_a_job() {
-    for (at_owner, action, ms, at_home) in
-        [(false, "release w", 500, "IDLE"), (true, "release w", 50_000, "IDLE"), (true, "drain w", 500, "DRAINING")]
-    {
+    for (at_owner, action, ms, at_home) in [
+        (false, "loan end --local w", 500, "IDLE"),
+        (true, "loan end --local w", 50_000, "IDLE"),
+        (true, "member drain --local w", 500, "DRAINING"),
+    ] {
         let (owner, borrower, _worker) = neighbours("60");
         for _ in 0..60 {
             borrower.ask(&json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": {"ms": ms}, "ATTEMPTS": 1}));
@@ -83,10 +85,10 @@ fn either_side_ends_a_loan_without_losing_a_job() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn system_jobs_borrow_a_worker_but_not_a_drained_one() {
     let (owner, borrower, _worker) = neighbours("0");
-    owner.node.ok("drain w");
+    owner.node.ok("member drain --local w");
     let jobs = [1, 2, 3].map(|n| borrower.submit("system.echo", json!(n)));
     wait_until("a refusal", || owner.ask(&json!({"TASK": "WHY"})).to_string().contains("no worker is idle"));
-    owner.node.ok("resume w");
+    owner.node.ok("member resume --local w");
     assert_eq!(borrower.result(&jobs[2])["RESULT"], 3);
 }
 
@@ -99,8 +101,8 @@ fn a_failed_job_that_was_kicked_runs_again_after_a_crash() {
     assert_eq!(failed["STATUS"], "NOK");
     first.kill();
     master.crash();
-    assert_eq!(master.node.ok("kick --all"), "0 kicked\n");
-    assert!(master.node.ok(&format!("kick {job}")).contains("QUEUED"));
+    assert_eq!(master.node.ok("job retry --local --all"), "0 queued again\n");
+    assert!(master.node.ok(&format!("job retry {job}")).contains("QUEUED"));
     master.crash();
     let _second = worker(&master, "second", &[]);
     let again = master.result(&job);

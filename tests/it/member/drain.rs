@@ -85,8 +85,8 @@ fn a_drain_waits_for_the_job_of_a_worker_and_outlasts_a_crash_of_the_master() {
     let _worker = worker(&master, "w", &EXEC);
     let running = gate.submit(&master.node);
     wait_job(&master.node, &running, "RUNNING");
-    assert_eq!(start(&master.node, "drain w --wait=0").wait().0.code(), Some(6));
-    let mut drain = start(&master.node, "drain w --wait");
+    assert_eq!(start(&master.node, "member drain --local w --wait=0").wait().0.code(), Some(6));
+    let mut drain = start(&master.node, "member drain --local w --wait");
     wait_for_stderr(&drain, "w waits for 1 running job");
     let waiting = master.submit("sleep", json!({"ms": 1}));
     master.crash();
@@ -97,7 +97,7 @@ fn a_drain_waits_for_the_job_of_a_worker_and_outlasts_a_crash_of_the_master() {
     assert_eq!(job(&master.node, &running), ("OK".to_owned(), 1));
     // If the job's start was written ahead, it is held back for a moment after the crash.
     wait_job(&master.node, &waiting, "QUEUED");
-    master.node.ok("resume w");
+    master.node.ok("member resume --local w");
     master.crash();
     wait_job(&master.node, &waiting, "OK");
 }
@@ -111,7 +111,7 @@ fn a_lone_master_works_off_its_queue_and_stays_drained_after_a_restart() {
     let first = gate.submit(&master.node);
     let flaky = gate.submit_then(&master.node, "test -e tried || { touch tried; false; }");
     let delayed = submit(&master.node, r#","KEY":"later","DELAY_MS":3600000"#);
-    let drain = start(&master.node, "drain alpha --wait");
+    let drain = start(&master.node, "member drain --local alpha --wait");
     wait_for_stderr(&drain, "alpha waits for 1 running job, 1 queued job");
     let refusal = submit(&master.node, r#","FOLLOW":true"#);
     assert_eq!((&refusal["ERROR"], &refusal["RETRY"]), (&json!("STOPPING"), &json!(true)), "{refusal}");
@@ -123,7 +123,7 @@ fn a_lone_master_works_off_its_queue_and_stays_drained_after_a_restart() {
     master.crash();
     assert!(!is_ready(&master.node));
     assert_eq!(submit(&master.node, "")["ERROR"], "STOPPING");
-    master.node.ok(&format!("resume {}", master.address()));
+    master.node.ok(&format!("member resume --local {}", master.address()));
     assert!(is_ready(&master.node));
     assert_eq!(submit(&master.node, r#","WAIT_MS":20000"#)["STATUS"], "OK");
 }
@@ -132,9 +132,9 @@ fn a_lone_master_works_off_its_queue_and_stays_drained_after_a_restart() {
 fn jobs_that_are_only_in_memory_keep_a_master_from_being_safe() {
     let master = NodeProcess::start(&["--name", "m"]);
     let id = submit(&master, "")["JOB_ID"].clone();
-    let drain = start(&master, "drain m --wait");
+    let drain = start(&master, "member drain --local m --wait");
     wait_for_stderr(&drain, "1 job that cannot run now and would be lost");
-    master.ok(&format!("cancel {}", id.as_str().unwrap()));
+    master.ok(&format!("job cancel {}", id.as_str().unwrap()));
     finished(drain);
 }
 
@@ -147,13 +147,13 @@ fn a_drained_leader_hands_everything_over_and_gets_its_worker_back() {
     let others = [(old + 1) % 3, (old + 2) % 3];
     let _worker = join(masters.node(old));
     let running = gate.submit(masters.node(old));
-    let drain = start(masters.node(others[0]), &format!("drain m{old} --wait"));
+    let drain = start(masters.node(others[0]), &format!("member drain --local m{old} --wait"));
     wait_for_stderr(&drain, "waits for 1 running job");
     wait_until("another leader", || masters.leader().is_some_and(|leader| leader != old));
     let redirect = submit(masters.node(old), r#","FOLLOW":true"#);
     assert!(others.iter().any(|other| redirect["TARGET"] == masters.address(*other)), "{redirect}");
     assert!(submit(masters.node(old), "")["DETAIL"].as_str().unwrap().contains("submit it to m"));
-    wait_until("NODES to show it", || masters.node(others[1]).ok("nodes").contains("drained by an operator"));
+    wait_until("NODES to show it", || masters.node(others[1]).ok("status").contains("drained by an operator"));
     gate.open();
     finished(drain);
     assert_eq!(job(masters.node(old), &running), ("OK".to_owned(), 1));
@@ -164,7 +164,7 @@ fn a_drained_leader_hands_everything_over_and_gets_its_worker_back() {
     masters.kill(old);
     masters.node(host).wait_status(&masters.address(old), "TIMEOUT");
     let third = others.into_iter().find(|other| *other != host).unwrap();
-    let second = start(masters.node(third), &format!("drain m{third} --wait"));
+    let second = start(masters.node(third), &format!("member drain --local m{third} --wait"));
     wait_for_stderr(&second, &format!("m{old} to come back, or the group would lose its majority"));
     assert_eq!(submit(masters.node(host), r#","DELAY_MS":600,"WAIT_MS":20000"#)["STATUS"], "OK");
     masters.start(old);
@@ -173,7 +173,7 @@ fn a_drained_leader_hands_everything_over_and_gets_its_worker_back() {
     wait_until("the only master in service to lead", || masters.leader() == Some(host));
     assert!(worker_at(masters.node(host)).is_some());
 
-    masters.node(host).ok(&format!("resume m{old}"));
+    masters.node(host).ok(&format!("member resume --local m{old}"));
     wait_until("the worker to be home", || worker_at(masters.node(old)).is_some_and(|it| it["OWNER"].is_null()));
     wait_until("jobs to run again", || submit(masters.node(old), r#","WAIT_MS":20000"#)["STATUS"] == "OK");
 }
@@ -193,7 +193,7 @@ fn a_lent_worker_finishes_its_job_at_the_borrower_whoever_is_drained() {
         let _worker = join(owner);
         let jobs = [(); 3].map(|()| gate.submit(borrower));
         wait_job(borrower, &jobs[0], "RUNNING");
-        let drain = start(owner, &format!("drain {drained} --wait"));
+        let drain = start(owner, &format!("member drain --local {drained} --wait"));
         wait_for_stderr(&drain, if drained == "m1" { "1 borrowed worker to be returned" } else { "lent" });
         gate.open();
         finished(drain);

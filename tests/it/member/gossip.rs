@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::farm::worker_command;
-use crate::support::process::{TestProcess, command, run};
+use crate::support::process::{TestProcess, run};
 use crate::support::web::{get, post};
 use crate::support::{NodeProcess, wait_for, wait_until};
 
@@ -71,15 +71,17 @@ fn masters_that_are_known_only_by_gossip_are_shown_everywhere() {
     let mut far = master("far", "c", Some(&seed));
     let address = far.address();
     let line = far.address() + "\n";
-    let watch = TestProcess::spawn(&mut command(["nodes", "--watch", "--service", "sleep", "--to", &near.address()]));
+    let watch = TestProcess::spawn(&mut near.command("member ls --local --follow --service sleep"));
     let mut worker = TestProcess::spawn(&mut worker_command(&address, "w", &[]));
     wait_until("the service", || watch.stdout.text().contains(&format!("ALIVE   {address} far")));
     wait_event(&near, &address, "ALIVE");
-    for (node, words) in [(&near, "resolve sleep"), (&far, "resolve sleep"), (&near, "resolve far")] {
+    for (node, words) in
+        [(&near, "member resolve sleep"), (&far, "member resolve sleep"), (&near, "member resolve far")]
+    {
         assert_eq!(tool(node, words), (0, line.clone()), "{words}");
     }
-    assert_eq!(tool(&near, "resolve nothing"), (1, String::new()));
-    let table = tool(&near, "nodes").1;
+    assert_eq!(tool(&near, "member resolve nothing"), (1, String::new()));
+    let table = tool(&near, "status").1;
     assert!(["seed", "near", "far"].iter().all(|name| table.contains(name)), "{table}");
     assert_eq!(ask(&near, json!({"TASK": "NODES", "SERVICE": "nothing"}))["NODES"], json!([]));
     assert_eq!(ask(&near, json!({"TASK": "NODES", "SERVICE": []}))["ERROR"], "BAD_FIELD");
@@ -91,7 +93,7 @@ fn masters_that_are_known_only_by_gossip_are_shown_everywhere() {
     });
     wait_until("a web server of another master", || {
         post(far.port, "/register", &json!({"address": format!("http://{}", seed.address()), "service": "web"}));
-        tool(&near, "resolve web").1.trim() == seed.address()
+        tool(&near, "member resolve web").1.trim() == seed.address()
     });
 
     let why = || ask(&near, json!({"TASK": "WHY", "PEER": "far"})).to_string();
@@ -105,7 +107,7 @@ fn masters_that_are_known_only_by_gossip_are_shown_everywhere() {
     wait_event(&near, &address, "TIMEOUT");
     assert!(["seed", "near"].iter().any(|by| why().contains(&format!("TIMEOUT: suspected by {by} at"))), "{}", why());
     wait_until("the watch", || watch.stdout.text().ends_with(&format!("TIMEOUT {address} far")));
-    assert_eq!((tool(&near, "resolve web").0, tool(&near, "resolve sleep").0), (1, 1));
+    assert_eq!((tool(&near, "member resolve web").0, tool(&near, "member resolve sleep").0), (1, 1));
 }
 
 #[test]

@@ -246,7 +246,7 @@ fn a_running_cluster_replaces_its_secret_and_then_refuses_the_old_one() {
 
     write("b", new);
     wait_until("all have switched", || all.iter().all(|node| secrets(node)[0] != old_fingerprint));
-    let new_token = site.ok("token --secret-file a --role admin").trim().to_owned();
+    let new_token = site.ok("admin token --secret-file a --role admin").trim().to_owned();
     works(&new_token);
     let [(mut as_node, proof), (half_way, _)] = [(); 2].map(|()| challenged(first, &old));
     let mut as_client = first.client();

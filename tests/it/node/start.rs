@@ -133,7 +133,7 @@ fn help_and_version_end_with_zero_under_both_names() {
 #[test]
 fn send_in_a_pipe_prints_the_answer_as_it_came() {
     let node = NodeProcess::start(&[]);
-    let output = run(["send", &node.address(), r#"{"TASK":"HEARTBEAT"}"#]);
+    let output = run(["tool", "send", &node.address(), r#"{"TASK":"HEARTBEAT"}"#]);
     assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
     let mut client = node.client();
     client.send_line(r#"{"TASK":"HEARTBEAT"}"#);

@@ -17,7 +17,7 @@ const ROUTES: [&str; 5] =
     ["GET /proxy/status", "GET /proxy/metrics", "GET /proxy/", "GET /proxy/assets/proxy.js", "POST /proxy/backends"];
 
 fn backend(proxy: &ProxyProcess, words: &str) -> Command {
-    command(format!("backend {words} --to 127.0.0.1:{}", proxy.port).split(' '))
+    command(format!("proxy {words} --to 127.0.0.1:{}", proxy.port).split(' '))
 }
 
 /// Runs a command and asserts its exit code. Returns stdout if that is 0, and stderr otherwise.
@@ -136,7 +136,7 @@ fn backends_are_added_listed_and_removed_and_bad_changes_change_nothing() {
     assert_eq!(proxy.status()["active_nodes"], json!([old.url]));
 
     ends_with(0, backend(&proxy, &format!("add {} --weight 3", new.url)));
-    ends_with(0, backend(&proxy, &format!("remove {}", old.url)));
+    ends_with(0, backend(&proxy, &format!("rm {}", old.url)));
     assert_eq!(get(proxy.port, "/").text(), "new");
     let table = ends_with(0, backend(&proxy, "ls"));
     let row: Vec<_> = table.lines().nth(1).unwrap().split_whitespace().collect();
@@ -161,7 +161,7 @@ fn drain_succeeds_only_after_the_last_request_and_websocket() {
 
     let drain = format!("drain {}/ --json", server.url);
     let says = |process: &TestProcess, text| wait_until(text, || process.stderr.text().contains(text));
-    assert!(ends_with(1, backend(&proxy, &format!("{drain} --timeout 0.1"))).contains("keeps draining"));
+    assert!(ends_with(1, backend(&proxy, &format!("{drain} --within 0.1"))).contains("keeps draining"));
     assert_eq!(get(proxy.port, "/").status, 503);
 
     let mut undone = TestProcess::spawn(&mut backend(&proxy, &drain));

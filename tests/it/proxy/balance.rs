@@ -306,7 +306,7 @@ fn only_a_newer_ledger_or_a_leader_takes_instances_away() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn the_certificate_for_the_registry_is_separate_from_that_of_the_site() {
     let site = SecuredDir::new();
-    site.ok("cert --dir public");
+    site.ok("admin cert --output-dir public");
     let registry = site.node("--tls-cert certs/localhost.pem --tls-key certs/localhost.key --tls-ca certs/ca.pem");
     let start = |options: &str| {
         let line = format!("proxy -p 0 --service a --registry {} --tls-ca certs/ca.pem {options}", registry.address());

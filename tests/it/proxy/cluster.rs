@@ -19,7 +19,7 @@ use crate::support::{wait::sleep, wait_for, wait_until};
 fn prepare(nodes: u16, options: &[&str]) -> (Command, TempDir, u16) {
     let port = wait_for("ports in a row", || Some(free_port()).filter(|at| (1..=nodes).all(|n| free_port() == at + n)));
     let dir = tempfile::tempdir().unwrap();
-    let mut command = command(format!("cluster -n {nodes} -p {port} -b {}", port + 1).split(' '));
+    let mut command = command(format!("tool cluster -n {nodes} -p {port} -b {}", port + 1).split(' '));
     command.args(options).current_dir(&dir).env("XDG_STATE_HOME", dir.path()).env("NODE_PROGRAM", PROGRAM);
     (command, dir, port)
 }
@@ -168,8 +168,8 @@ fn a_failed_start_names_its_cause() {
             &format!("{} is in use; choose another {option}", port + offset),
         );
     }
-    fails(&mut TestProcess::spawn(&mut command(["cluster", "-b", "65535"])), 2, "too high for 2 servers");
-    fails(&mut TestProcess::spawn(&mut command(["cluster", "-p", "5001"])), 2, "a server needs this port");
+    fails(&mut TestProcess::spawn(&mut command(["tool", "cluster", "-b", "65535"])), 2, "too high for 2 servers");
+    fails(&mut TestProcess::spawn(&mut command(["tool", "cluster", "-p", "5001"])), 2, "a server needs this port");
 }
 
 #[test]

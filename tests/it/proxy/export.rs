@@ -26,7 +26,7 @@ fn register(node: &NodeProcess, server: &FakeBackend) {
 }
 
 fn export(port: u16, dir: &TempDir, words: &str, reload: Option<&str>) -> Command {
-    let mut command = command(format!("export {words} --to 127.0.0.1:{port}").split(' '));
+    let mut command = command(format!("proxy export {words} --to 127.0.0.1:{port}").split(' '));
     command.current_dir(dir).args(reload.map(|line| format!("--reload={line}")));
     command
 }
@@ -46,7 +46,7 @@ fn only_addresses_get_from_the_registry_into_the_section() {
     assert_eq!(section.split_once('\n').unwrap().1, expected);
     for (words, code, cause) in [
         ("nginx --service a{", 2, "letters"),
-        ("nginx --watch", 2, "--output"),
+        ("nginx --follow", 2, "--output"),
         ("nginx --output .", 1, "regular file"),
         ("nginx --output missing/web.conf", 1, "cannot write"),
     ] {
@@ -70,7 +70,7 @@ fn a_reload_follows_only_a_change_and_is_retried_until_it_succeeds() {
     }
 
     fs::remove_file(&works).unwrap();
-    let mut watch = TestProcess::spawn(once().args(["--watch", "--interval", "0.05"]));
+    let mut watch = TestProcess::spawn(once().args(["--follow", "--interval", "0.05"]));
     let says = |text| wait_until(text, || watch.stderr.text().contains(text));
     register(&node, &server);
     says("the reload command failed");
@@ -113,7 +113,7 @@ fn follows_the_registry(program: &str, options: &str, config: &str, reload: &str
     wait_until("an error response", || try_get(port, "/").is_ok_and(|it| it.status == without_servers));
     fs::write(dir.path().join("pid"), running.0.id().to_string()).unwrap();
     let _watch =
-        ChildProcessGroup::spawn(export(node.port, &dir, &words, Some(reload)).args(["--watch", "--interval", "0.1"]));
+        ChildProcessGroup::spawn(export(node.port, &dir, &words, Some(reload)).args(["--follow", "--interval", "0.1"]));
     for (name, server) in &["a", "b"].map(|name| (name, server(name))) {
         register(&node, server);
         wait_until(name, || try_get(port, "/").is_ok_and(|it| it.text() == *name));

@@ -17,8 +17,8 @@ fn the_proxy_follows_an_update_without_its_registry_and_serves_without_any_maste
     let _worker = TestProcess::spawn(&mut worker_command(&masters.address(other), "a", &["--allow-exec"]));
     wait_until("its worker", || masters.node(other).ask(r#"{"TASK":"WORKERS"}"#)["WORKERS"][0].is_object());
     let run = |masters: &MasterGroup, options: &str, id: &str| {
-        let line = format!("run web --lease 600 --health http://:PORT/health {options}");
-        succeeds(masters.node(other).command(&line).args(["--", PROGRAM, "webserver", "--server-id", id]));
+        let line = format!("app run web --lease 600 --health http://:PORT/health {options}");
+        succeeds(masters.node(other).command(&line).args(["--", PROGRAM, "tool", "webserver", "--server-id", id]));
     };
     let proxy =
         ProxyProcess::start(&format!("--service web --registry {} --queue-timeout 1m", masters.address(registry)));

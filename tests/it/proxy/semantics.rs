@@ -562,7 +562,7 @@ fn an_https_backend_needs_a_trusted_certificate() {
         assert!(proxy.send(request_text("POST /", &[], body)).message().text() == body);
     }
     assert_eq!(backend.accepted(), 1);
-    site.ok("cert --dir other");
+    site.ok("admin cert --output-dir other");
     let why = reason(&trusting("other/ca.pem").send(GET).message(), 502);
     assert!(why.contains("certificate") || why.contains("tls"), "{why}");
 }

@@ -115,7 +115,7 @@ fn waiting_clients_name_a_failed_dependency_and_end_after_its_retry() {
     for (_, log) in &clients {
         wait_until("the advice", || fs::read_to_string(log).unwrap().contains(&advice));
     }
-    assert!(fixture.node("batch second").contains(&advice));
+    assert!(fixture.node("batch show second").contains(&advice));
     fs::write(fixture.path("repaired"), "").unwrap();
     fixture.node("batch retry first --failed");
     for (mut client, _) in clients {
@@ -188,7 +188,7 @@ fn nobody_gets_outputs_that_its_token_does_not_let_it_read() {
     let worker = format!("worker --master {to} --port 0 --ephemeral --allow-exec --secret-file {}", keys.path);
     let _worker = TestProcess::spawn(&mut command(words(&worker)));
     let fixture = |name: &str, rights: &str| {
-        let line = format!("token --secret-file {} --subject {name} {rights}", keys.path);
+        let line = format!("admin token --secret-file {} --subject {name} {rights}", keys.path);
         let token_file = Some(keys.file(name, succeeds(&mut command(words(&line))).trim()));
         PipelineClient { directory: tempfile::tempdir().unwrap(), to: to.clone(), token_file }
     };

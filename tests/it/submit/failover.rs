@@ -82,7 +82,7 @@ fn each_collects_the_jobs_of_a_lost_master_from_their_copies() {
     let line = format!("each --to {} --batch b echo", first.address());
     let mut each = TestProcess::spawn_reading(&mut site.command(&line), inputs.into());
     wait_until("the jobs", || first.count("QUEUED") == 3);
-    assert!(site.ok(&format!("batch b --to {}", second.address())).contains("0 of 3 ended"), "copies count once");
+    assert!(site.ok(&format!("batch show b --to {}", second.address())).contains("0 of 3 ended"), "copies count once");
     // A new master without the jobs answers at the same address.
     first.node.process.kill();
     let empty = tempfile::tempdir().unwrap();
@@ -104,18 +104,18 @@ fn any_master_serves_a_job_by_its_id_its_key_and_its_batch() {
     site.ok(&format!("submit --to {there} --batch b system.echo 2"));
     assert!(site.ok(&format!("submit --to {there},{here} --key k system.echo 1")).starts_with(id), "no second job");
     assert!(site.ok(&format!("why --to {there} {id}")).starts_with("job: "));
-    assert!(site.ok(&format!("batch b --to {there}")).contains("0 of 2 ended"));
+    assert!(site.ok(&format!("batch show b --to {there}")).contains("0 of 2 ended"));
     fs::write(site.path("jobs"), r#"{"SERVICE":"system","METHOD":"echo","KEY":"k"}"#).unwrap();
     site.ok(&format!("submit --to {there},{here} --file jobs"));
     assert_eq!(second.count("QUEUED"), 1, "a key in a file makes no second job either");
     let _workers = [worker(&first, "w1", &[]), worker(&second, "w2", &[])];
-    assert_eq!(site.ok(&format!("result --to {there} --key k --wait")), "1\n");
+    assert_eq!(site.ok(&format!("job show --to {there} --key k --wait")), "1\n");
     let mut results: Vec<char> = site.ok(&format!("batch results b --wait --to {there}")).chars().collect();
     results.sort_unstable();
     assert_eq!(results, ['\n', '\n', '1', '2']);
     site.ok(&format!("submit --to {here} --key late --delay 1h sleep"));
-    assert!(site.ok(&format!("cancel --to {there} --key late")).contains("CANCELLED"));
-    site.fails(&format!("result --to {there} --key none --wait"), 1, "NOT_FOUND");
+    assert!(site.ok(&format!("job cancel --to {there} --key late")).contains("CANCELLED"));
+    site.fails(&format!("job show --to {there} --key none --wait"), 1, "NOT_FOUND");
 }
 
 #[test]
@@ -128,11 +128,11 @@ fn commands_and_the_library_fail_over_to_another_master() {
     let _worker = worker(&second, "w", &[]);
     assert_eq!(client.wait(&job).unwrap(), json!(7));
     let both = format!("{},{}", first.address(), second.address());
-    for line in ["status", "loans", "workers", "submit --copies 1 --wait system.echo 1"] {
+    for line in ["status", "loan ls --local", "member ls --local", "submit --copies 1 --wait system.echo 1"] {
         succeeds(site.command(line).env("NODE_TO", &both));
     }
-    site.fails(&format!("leave --to {both}"), 1, "nothing is listening");
-    assert_eq!(site.ok(&format!("result {job} --to {} --to {}", first.address(), second.address())), "7\n");
+    site.fails(&format!("member leave --to {both}"), 1, "nothing is listening");
+    assert_eq!(site.ok(&format!("job show {job} --to {} --to {}", first.address(), second.address())), "7\n");
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn a_local_file_is_not_replaced_by_an_output_that_does_not_exist() {
     assert_eq!(fs::read_to_string(site.path("report")).unwrap(), "yesterday");
 
     let id = site.ok(&format!("submit --to {to} --batch b shell.run --input report -- cp report copy"));
-    site.ok(&format!("batch results b --to {to} --wait --dir out"));
+    site.ok(&format!("batch results b --to {to} --wait --output-dir out"));
     let copy = site.path("out").join(id.split(' ').next().unwrap()).join("files/copy");
     assert_eq!(fs::read_to_string(copy).unwrap(), "yesterday");
 }

@@ -104,8 +104,8 @@ fn commands_get_files_and_leave_files() {
     let mut several = site.command(&format!("{submit} --input copy --input piped --output-dir all --key k -- sh -c"));
     assert_eq!(succeeds(several.arg("echo 1 > copy; echo 2 > 'a b'; seq 30000")).lines().count(), 30_000);
     assert!(read(&site, "all/copy") == b"1\n" && read(&site, "all/a b") == b"2\n" && !site.path("all/piped").exists());
-    assert_eq!(site.ok(&format!("result --to {to} --key k")).lines().count(), 30_000);
-    site.fails(&format!("result --to {to} --key k --save other"), 1, "no such file");
+    assert_eq!(site.ok(&format!("job show --to {to} --key k")).lines().count(), 30_000);
+    site.fails(&format!("job show --to {to} --key k --output other"), 1, "no such file");
 
     site.fails(&format!("{submit} --output all/copy -- cp missing copy"), 1, "missing");
     assert_eq!(read(&site, "all/copy"), b"1\n");
@@ -240,7 +240,7 @@ fn a_killed_client_continues_its_upload_and_its_download() {
         client.kill();
     }
     assert!(!site.path("out").exists());
-    site.ok(&format!("result --to {} --key k --save out", relay.address));
+    site.ok(&format!("job show --to {} --key k --output out", relay.address));
     assert!(read(&site, "out") == bytes && relay.has_resumed(0) && relay.has_resumed(1));
 }
 
@@ -268,7 +268,7 @@ fn killing_the_master_or_the_worker_during_a_transfer_loses_nothing() {
     master.crash();
     wait_until("the end of the job", || master.count("OK") == 1);
     master.crash();
-    site.ok(&format!("result --to {} --key k --save out", master.address()));
+    site.ok(&format!("job show --to {} --key k --output out", master.address()));
     assert!(read(&site, "out") == bytes[1..] && back.has_resumed(0) && back.has_resumed(1));
 }
 
@@ -305,6 +305,6 @@ fn an_expired_ticket_is_valid_only_while_its_attempt_runs() {
         request(master.node.port, "GET /files/s", &[&format!("File-Folder: {job}_1_0"), &ticket], "").status != 401
     };
     assert!(is_admitted(1) && !is_admitted(2));
-    site.ok(&format!("cancel {to} {job}"));
+    site.ok(&format!("job cancel {to} {job}"));
     assert!(!is_admitted(1));
 }

@@ -50,7 +50,7 @@ fn a_job_borrows_from_the_worker_that_has_what_it_needs_and_one_that_fits_nowher
     let pair = MasterPair::start(1, &[]);
     let _worker = gpu_worker(&pair.beta);
     let run = |master: &TestMaster, line: &str| exits(0, command(line.split(' ')).env("NODE_TO", master.address()));
-    assert!(run(&pair.beta, "workers").0.contains("memory=1G gpu=2"));
+    assert!(run(&pair.beta, "member ls --local").0.contains("memory=1G gpu=2"));
     let (_, note) = run(&pair.beta, "submit --memory 2G --needs gpu sleep");
     assert!(note.contains("note: no worker") && note.contains("required resources: 2G of memory, gpu"), "{note}");
     let file = pair.dir.path().join("jobs");

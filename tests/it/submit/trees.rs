@@ -196,14 +196,14 @@ fn each_and_a_file_of_jobs_share_their_inputs_and_the_results_have_the_files_of_
     // This file name and the output name above have a special meaning for a single job, but not here.
     write(&site, "params.json", "no JSON");
     write(&site, "list", "a\nb\nc\nd\n");
-    let options = "--batch one --input bin/step --input params.json --results first";
+    let options = "--batch one --input bin/step --input params.json --output-dir first";
     succeeds(
         site.command(&format!("each --to {to} {options} bin/step")).stdin(fs::File::open(site.path("list")).unwrap()),
     );
     let job = |name| json!({"SERVICE": "shell", "PARAMS": {"command": ["bin/step", name]}}).to_string() + "\n";
     write(&site, "jobs", ["a", "b", "c", "d"].map(job).concat());
     site.ok(&format!("submit --to {to} --batch two --file jobs --input bin --input params.json"));
-    site.ok(&format!("batch results two --to {to} --wait --dir second"));
+    site.ok(&format!("batch results two --to {to} --wait --output-dir second"));
     for dir in ["first", "second"] {
         let mut names = Vec::new();
         for job in fs::read_dir(site.path(dir)).unwrap() {

@@ -43,7 +43,7 @@ fn serve(answer: impl Fn(&str) -> String + Send + Sync + 'static) -> (String, Ar
 }
 
 fn load(line: &str) -> Value {
-    let output = run(format!("load --json {line}").split_whitespace());
+    let output = run(format!("tool load --json {line}").split_whitespace());
     let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
     assert_eq!(output.status.success(), report["errors"] == json!({}), "{report}");
     report
@@ -152,8 +152,8 @@ fn a_protected_node_is_reached_with_tls_and_a_token() {
     let at = directory.path().display();
     fs::write(format!("{at}/secret"), "9f1c0b7e52a84d63b1e07c4a95d2f8366a0e4c1d7b3f5928").unwrap();
     let output = |line: &str| command(line.split(' ')).current_dir(&directory).output().unwrap().stdout;
-    output("cert");
-    fs::write(format!("{at}/token"), output("token --secret-file secret --role client")).unwrap();
+    output("admin cert");
+    fs::write(format!("{at}/token"), output("admin token --secret-file secret --role client")).unwrap();
     let options =
         format!("--secret-file {at}/secret --tls-cert {at}/certs/localhost.pem --tls-key {at}/certs/localhost.key");
     let node = NodeProcess::start(&options.split(' ').collect::<Vec<_>>());
@@ -172,7 +172,7 @@ fn a_protected_node_is_reached_with_tls_and_a_token() {
 fn a_signal_ends_a_closed_loop_with_its_report() {
     use crate::support::{process::TestProcess, wait_until};
     let (to, seen) = serve(|_| "{\"RESPONSE\":\"ERROR\",\"ERROR\":\"\\u001b[2J\"}\n".into());
-    let mut process = TestProcess::spawn(&mut command(["load", &to, "--concurrent", "2", "--duration", "1h"]));
+    let mut process = TestProcess::spawn(&mut command(["tool", "load", &to, "--concurrent", "2", "--duration", "1h"]));
     wait_until("requests", || seen.lock().unwrap().len() > 10);
     process.signal(rustix::process::Signal::TERM);
     assert_eq!(process.wait().0.code(), Some(130));
@@ -189,7 +189,7 @@ fn saved_runs_are_compared() {
         report["generator_limited"] = json!(file == "b");
         fs::write(directory.path().join(file), report.to_string()).unwrap();
     }
-    let output = command(["load", "--compare", "a", "b"]).current_dir(&directory).output().unwrap();
+    let output = command(["tool", "load", "--compare", "a", "b"]).current_dir(&directory).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.contains(" 50.0  requests/s") && text.contains("at least 150.0/s"), "{output:?}");
 }
@@ -206,7 +206,7 @@ fn wrong_options_are_named_without_repeating_secrets() {
         ("http://TO -H A:sesame\nB:c", "one line"),
         ("--compare missing.json b", "missing.json"),
     ] {
-        let error = fails(format!("load {}", line.replace("TO", &to)).split(' '), 2, cause);
+        let error = fails(format!("tool load {}", line.replace("TO", &to)).split(' '), 2, cause);
         assert!(!error.contains("sesame"), "{error}");
     }
 }

@@ -46,30 +46,32 @@ fn commands_keep_every_byte_and_name_what_is_wrong() {
     };
     for value in [binary(MIB), vec![], vec![0; 50_000], "€\"".repeat(30_000).into_bytes()] {
         std::fs::write(&file, &value).unwrap();
-        out(&["publish", "a/file", &from_file]);
-        assert!(out(&["read", "a/file"]) == value, "{} bytes", value.len());
+        out(&["value", "set", "a/file", &from_file]);
+        assert!(out(&["value", "show", "a/file"]) == value, "{} bytes", value.len());
     }
-    command(["publish", "a/in", "@-", "--ttl=1d", &to]).stdin(std::fs::File::open(&file).unwrap()).output().unwrap();
-    let line: Value = serde_json::from_slice(&out(&["read", "a/in", "--json"])).unwrap();
+    command(["value", "set", "a/in", "@-", "--ttl=1d", &to])
+        .stdin(std::fs::File::open(&file).unwrap())
+        .output()
+        .unwrap();
+    let line: Value = serde_json::from_slice(&out(&["value", "show", "a/in", "--json"])).unwrap();
     assert!(line["VALUE"] == "€\"".repeat(30_000) && line["TTL_MS"].as_u64() > Some(80_000_000));
-    out(&["publish", "b", "@@ana\x1b[2J"]);
-    assert_eq!(out(&["read", "b"]), b"@ana\x1b[2J");
+    out(&["value", "set", "b", "@@ana\x1b[2J"]);
+    assert_eq!(out(&["value", "show", "b"]), b"@ana\x1b[2J");
     #[cfg(unix)]
     {
-        let terminal = crate::support::terminal::Terminal::start(&command(["read", "b", &to]), 80, 24);
+        let terminal = crate::support::terminal::Terminal::start(&command(["value", "show", "b", &to]), 80, 24);
         wait_until("the escaped value", || terminal.screen().rows().concat().contains("@ana\\u001b[2J"));
     }
-    assert_eq!(out(&["keys", "a/"]), b"a/file\na/in\n");
-    out(&["publish", "b", "--delete"]);
+    assert_eq!(out(&["value", "ls", "a/"]), b"a/file\na/in\n");
+    out(&["value", "rm", "b"]);
 
     std::fs::write(&file, binary(MIB + 1)).unwrap();
     for (args, code, cause) in [
-        (&["publish", "b", &from_file][..], 2, "longer than 1 MiB"),
-        (&["publish", "b", "@missing"], 2, "cannot read @missing"),
-        (&["publish", "b", "x", "--ttl=0"], 2, "1ms to 365d"),
-        (&["publish", "b", "x", "--delete"], 2, "--delete"),
-        (&["publish", "b"], 2, "VALUE"),
-        (&["read", "b"], 1, "`b` has no value"),
+        (&["value", "set", "b", &from_file][..], 2, "longer than 1 MiB"),
+        (&["value", "set", "b", "@missing"], 2, "cannot read @missing"),
+        (&["value", "set", "b", "x", "--ttl=0"], 2, "1ms to 365d"),
+        (&["value", "set", "b"], 2, "VALUE"),
+        (&["value", "show", "b"], 1, "`b` has no value"),
     ] {
         fails([args, &[&to]].concat(), code, cause);
     }
@@ -82,7 +84,7 @@ fn a_watch_reports_only_what_has_changed_while_it_was_cut_off() {
     for key in ["a/changes", "a/goes", "a/stays", "b"] {
         client.publish(key, "1\n").unwrap();
     }
-    let watcher = TestProcess::spawn(&mut command(["watch", "a/", "--to", &master.address()]));
+    let watcher = TestProcess::spawn(&mut command(["value", "watch", "a/", "--to", &master.address()]));
     let mut changes = client.watch("a/").unwrap().filter_map(Result::ok).map(|change| match change {
         Change::Published(entry) => Some((entry.key, Some(entry.value.unwrap().len()))),
         Change::Removed { key, .. } => Some((key, None)),
@@ -163,7 +165,7 @@ fn long_uploads_are_limited_in_size_and_number() {
 fn a_member_joins_a_protected_master_that_refuses_unauthenticated_uploads() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("secret").display().to_string();
-    assert!(run(["secret", &file]).status.success());
+    assert!(run(["admin", "secret", &file]).status.success());
     let node = NodeProcess::start(&["--secret-file", &file]);
     let secret = Secret::read(&file).unwrap();
     for framing in ["Content-Length: 100000", "Transfer-Encoding: chunked"] {

@@ -15,17 +15,17 @@ use crate::support::web::{get, post};
 use crate::support::{NodeProcess, wait_until};
 
 fn create(site: &SecuredDir, group: u8, options: &str) -> Value {
-    site.ok(&format!("manifest create --group-label {group} --host 127.0.0.1 {options}"));
+    site.ok(&format!("class manifest create --group-label {group} --host 127.0.0.1 {options}"));
     serde_json::from_slice(&fs::read(site.path(&format!("grupo_0{group}.json"))).unwrap()).unwrap()
 }
 
 fn finds(site: &SecuredDir, arguments: &str, problems: &[&str]) {
-    let (text, _) = exits(1, &mut site.command(&format!("manifest {arguments}")));
+    let (text, _) = exits(1, &mut site.command(&format!("class manifest {arguments}")));
     problems.iter().for_each(|problem| assert!(text.contains(problem), "{problem}: {text}"));
 }
 
 fn collector(site: &SecuredDir) -> (TestProcess, u16) {
-    let mut process = site.spawn("collector --port 0 --out out");
+    let mut process = site.spawn("class collector --port 0 --output-dir out");
     let port = process.logged_port("on");
     (process, port)
 }
@@ -40,7 +40,7 @@ fn two_teams_exchange_manifests_and_one_works_for_the_other() {
     let manifest = create(&ours, 7, &format!("--port {a} --collector 127.0.0.1:{port}"));
     create(&theirs, 8, &format!("--port {b}"));
     fs::copy(theirs.path("grupo_08.json"), ours.path("theirs.json")).unwrap();
-    ours.ok("manifest import --local theirs.json");
+    ours.ok("class manifest import --local theirs.json");
     finds(&ours, "check --local --ask", &["grupo_08_master_01: nothing is listening"]);
 
     fs::write(theirs.path("node.toml"), "group-label = 8\ncollector = 'none'\ncpu-threshold = 0\nkeep = 0").unwrap();
@@ -51,9 +51,9 @@ fn two_teams_exchange_manifests_and_one_works_for_the_other() {
     let workers = || lender.ask(r#"{"TASK":"WORKERS"}"#);
     wait_until("the worker", || workers()["WORKERS"][0]["NAME"] == "grupo_08_master_01_worker_02");
     let _borrower = NodeProcess::listening(ours.spawn("--group-label 7 --capacity 1 --hold 0.5"), a).unwrap();
-    ours.ok("manifest check --local --ask");
+    ours.ok("class manifest check --local --ask");
 
-    let line = format!("generate 127.0.0.1:{a} --tasks 4 --every 0 --seed 45");
+    let line = format!("class generate 127.0.0.1:{a} --tasks 4 --every 0 --seed 45");
     let load = ours.spawn(&line);
     wait_until("the end", || load.stdout.text().contains("4 (100 %) by borrowed workers"));
     ours.fails(&line, 1, "choose another --seed");
@@ -88,7 +88,7 @@ fn a_manifest_keeps_its_ids_and_all_its_problems_are_named() {
     let other = SecuredDir::new();
     let mut file = create(&site, 7, "--port 9107 --workers 4 --collector 127.0.0.1:9100");
     assert_eq!(create(&site, 7, ""), file);
-    site.fails("manifest create grupo_07.json --group-label 8", 1, "is the manifest of grupo_07");
+    site.fails("class manifest create grupo_07.json --group-label 8", 1, "is the manifest of grupo_07");
     fs::write(site.path("twin.json"), create(&other, 7, "").to_string()).unwrap();
     finds(&site, "import --local twin.json", &["listed twice", "imported with different ids"]);
 
@@ -99,8 +99,8 @@ fn a_manifest_keeps_its_ids_and_all_its_problems_are_named() {
     fs::write(site.path("odd.json"), file.to_string()).unwrap();
     let problems = ["as text", "not a UUID4", "w3: wrong labels", "not the collector", "cannot reach 127.0.0.1"];
     finds(&site, "import odd.json", &problems);
-    site.ok("manifest check --local");
-    site.ok("manifest import --force odd.json");
+    site.ok("class manifest check --local");
+    site.ok("class manifest import --force odd.json");
     finds(&site, "check", &problems);
 
     file["nodes"][0]["host"] = json!("0.0.0.0");
@@ -145,7 +145,7 @@ fn another_program_gets_the_load_until_it_refuses() {
         stream.write_all(format!("{line}\n").as_bytes()).unwrap();
     });
     let site = SecuredDir::new();
-    let line = format!("generate --to {} --seed 45", server.address());
+    let line = format!("class generate --to {} --seed 45", server.address());
     assert!(site.ok(&format!("{line} --tasks 3")).contains("does not report when"));
     assert_eq!(tasks.try_iter().filter(|it| *it == json!({"start": 1, "end": 1000})).count(), 3);
     site.fails(&line, 1, "cannot submit load-0045-0003");
@@ -157,15 +157,15 @@ fn a_strict_master_finds_nothing_wrong_with_the_questions_and_the_load() {
     let [team] = teams();
     let master = team.python(&team.master, &[], 0);
     let site = SecuredDir::new();
-    site.ok(&format!("manifest import --local --ask {}", team.manifest));
-    assert!(site.ok(&format!("generate --to {} --tasks 3", team.address())).contains("sent 3 tasks"));
+    site.ok(&format!("class manifest import --local --ask {}", team.manifest));
+    assert!(site.ok(&format!("class generate --to {} --tasks 3", team.address())).contains("sent 3 tasks"));
     master.wait(2, json!({"event": "result", "reason": "unknown task"}));
     master.assert_no_complaints();
 }
 
 #[test]
 fn a_load_below_the_threshold_gets_no_help() {
-    let text = SecuredDir::new().ok("compare --tasks 6 --work 10ms");
+    let text = SecuredDir::new().ok("class compare --tasks 6 --work 10ms");
     assert_eq!((text.matches("6 right sums").count(), text.matches(" 0 (0 %)").count()), (2, 2), "{text}");
 }
 
@@ -174,6 +174,10 @@ fn a_method_in_rust_replaces_the_built_in_sum_range() {
     let master = NodeProcess::start(&[]);
     let worker = mutirao::Worker::new().ephemeral().master(master.address());
     let worker = worker.method("sum_range.run", |_, _| Ok(json!({"sum": 7}))).start().unwrap();
-    SecuredDir::new().fails(&format!("generate {} --tasks 1", master.address()), 1, "did not return the correct sum");
+    SecuredDir::new().fails(
+        &format!("class generate {} --tasks 1", master.address()),
+        1,
+        "did not return the correct sum",
+    );
     worker.stop();
 }

@@ -11,7 +11,7 @@ use crate::support::wait_for;
 use crate::support::web::{HttpConn, get, post, request, request_text, send};
 
 pub(crate) fn supervisor(site: &SecuredDir, options: &str) -> (TestProcess, u16) {
-    let mut process = site.spawn(&format!("supervisor --port 0 {options}"));
+    let mut process = site.spawn(&format!("class supervisor --port 0 {options}"));
     let port = process.logged_port("on");
     (process, port)
 }
@@ -51,7 +51,7 @@ fn reports_are_taken_in_any_framing_and_never_answered() {
 #[test]
 fn masters_report_plainly_and_over_tls_and_mismatches_are_shown() {
     let site = SecuredDir::new();
-    site.ok("cert --dir other");
+    site.ok("admin cert --output-dir other");
     let (process, port) = supervisor(&site, "--tls-cert certs/localhost.pem --tls-key certs/localhost.key");
     let (plain, plain_port) = supervisor(&site, "");
     let tls = |port, directory| format!("tls://127.0.0.1:{port} --supervisor-ca {directory}/ca.pem");
@@ -113,9 +113,9 @@ fn many_and_slow_viewers_do_not_keep_reports_out() {
 fn exit_codes_are_those_of_a_node() {
     let site = SecuredDir::new();
     let (mut process, port) = supervisor(&site, "");
-    site.fails(&format!("supervisor --port {port}"), 3, "port taken");
-    site.fails(&format!("supervisor --port {port} --host 0.0.0.0"), 2, "add --insecure");
-    site.fails("supervisor --port 0 --tls-cert certs/localhost.pem", 2, "--tls-key");
+    site.fails(&format!("class supervisor --port {port}"), 3, "port taken");
+    site.fails(&format!("class supervisor --port {port} --host 0.0.0.0"), 2, "add --insecure");
+    site.fails("class supervisor --port 0 --tls-cert certs/localhost.pem", 2, "--tls-key");
     process.signal(rustix::process::Signal::TERM);
     assert_eq!(process.wait().0.code(), Some(0));
 }
