@@ -188,7 +188,7 @@ impl FuzzProofs {
 fn prove(end: &str, [initiator, accepter, asked, countered]: [&str; 4]) -> String {
     let text = ["mutirao group", end, GROUP, initiator, accepter, asked, countered].join("\0");
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, KEY.as_bytes()), text.as_bytes());
-    tag.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    data_encoding::HEXLOWER.encode(tag.as_ref())
 }
 
 /// A number that is usually small, and sometimes large enough to cause overflows.

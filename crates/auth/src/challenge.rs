@@ -7,6 +7,7 @@
 //! Over HTTP only the caller gives a proof, for a nonce that the node has issued on the same connection.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use data_encoding::HEXLOWER;
 use mutirao_wire::{Address, ErrorAnswer, Token};
 use ring::hmac;
 use subtle::ConstantTimeEq;
@@ -43,7 +44,7 @@ impl Challenge {
     /// Computes one side's proof. `nonce` is the callee's nonce.
     pub fn proof(&self, side: ProofSide, nonce: &str) -> String {
         let side = if let ProofSide::Caller = side { "caller" } else { "callee" };
-        super::hex(hmac::sign(&self.key, format!("{side} {nonce} {}", self.context).as_bytes()).as_ref())
+        HEXLOWER.encode(hmac::sign(&self.key, format!("{side} {nonce} {}", self.context).as_bytes()).as_ref())
     }
 
     /// Checks a proof in constant time.
@@ -116,7 +117,7 @@ pub fn is_marked(key: &Token, nonce: &str) -> bool {
 
 fn with_mark(key: &Token, random: &str) -> String {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.expose().as_bytes()), random.as_bytes());
-    format!("{random}{}", super::hex(&tag.as_ref()[..4]))
+    format!("{random}{}", HEXLOWER.encode(&tag.as_ref()[..4]))
 }
 
 impl SecretKey {

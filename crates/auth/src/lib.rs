@@ -63,9 +63,5 @@ pub fn nonce() -> String {
 
 /// The first half of the SHA-256 of these bytes, as 32 hexadecimal digits.
 pub fn fingerprint(bytes: &[u8]) -> String {
-    hex(&ring::digest::digest(&ring::digest::SHA256, bytes).as_ref()[..16])
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    data_encoding::HEXLOWER.encode(&ring::digest::digest(&ring::digest::SHA256, bytes).as_ref()[..16])
 }

@@ -6,6 +6,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use data_encoding::HEXLOWER;
 use mutirao_wire::gossip::Bits;
 use ring::rand::{SecureRandom, SystemRandom};
 use ring::{hkdf, hmac};
@@ -83,7 +84,7 @@ impl Secret {
         SystemRandom::new()
             .fill(&mut random)
             .map_err(|_| failed(io::Error::other("the system's random number generator failed")))?;
-        let text = super::hex(&random);
+        let text = HEXLOWER.encode(&random);
         let mut options = OpenOptions::new();
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);

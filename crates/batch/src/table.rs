@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use std::io::{self, Cursor, Write};
 use std::time::Duration;
 
+use csv::{QuoteStyle, WriterBuilder};
 use mutirao_client::command_result::{exit_code, runs_command, stream_tail};
 use mutirao_client::engine::results::CollectedJob;
 use mutirao_client::engine::saving::copy_result;
@@ -158,7 +159,7 @@ impl CsvResultTable {
 
     /// Adds the exit code and the output of the job in this row, counted from 0.
     pub fn add(&mut self, row: usize, exit: Option<u8>, output: Vec<u8>) {
-        let output = readable(&if output.contains(&0) { output } else { to_utf8(output) });
+        let output = readable(&to_utf8(output));
         let fits = |cells: &NamedCells| {
             self.fields.0.len() + cells.iter().filter(|(name, _)| !self.fields.0.contains_key(name)).count()
                 <= MAX_FIELDS
@@ -209,10 +210,10 @@ impl CsvResultTable {
 
     fn write_row(&mut self, cells: Vec<String>, out: &mut dyn Write) -> io::Result<()> {
         let cells: Vec<String> = cells.iter().map(|text| self.cell(text)).collect();
-        writeln!(out, "{}", cells.join(","))
+        out.write_all(csv_row(&cells).as_bytes())
     }
 
-    /// Escapes text as a CSV field that a spreadsheet displays literally.
+    /// Escapes text, so that a spreadsheet displays it literally.
     fn cell(&mut self, text: &str) -> String {
         let mut text = text.replace("\r\n", "\n");
         text = if self.is_for_terminal { printable_with_tabs(&text) } else { escape_controls(&text) };
@@ -221,18 +222,27 @@ impl CsvResultTable {
             text.replace_range(end.., " [cut]");
             self.shortened += 1;
         }
-        csv_field(text)
+        escape_formula(text)
     }
 }
 
-/// Quotes printable text as a CSV field, so that a spreadsheet does not take it for a formula.
-pub fn csv_field(mut text: String) -> String {
+/// Marks text that a spreadsheet would take for a formula.
+pub fn escape_formula(mut text: String) -> String {
     let is_number = text.ends_with(|last: char| last.is_ascii_digit()) && text.trim_start().parse::<f64>().is_ok();
     if text.trim_start().starts_with(['=', '+', '-', '@']) && !is_number {
         text.insert(0, '\'');
     }
-    // Some spreadsheets also split at semicolons and tabs.
-    if text.contains([',', '"', '\n', ';', '\t']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text }
+    text
+}
+
+/// Formats a row of CSV, with its line break.
+pub fn csv_row(cells: &[String]) -> String {
+    // Some spreadsheets also split at semicolons and tabs. The dashboard's download quotes in the same way.
+    let has_separator = cells.iter().any(|cell| cell.contains([';', '\t']));
+    let style = if has_separator { QuoteStyle::Always } else { QuoteStyle::Necessary };
+    let mut row = Vec::new();
+    WriterBuilder::new().quote_style(style).from_writer(&mut row).write_record(cells).expect("a vector takes any row");
+    String::from_utf8(row).expect("the cells are UTF-8")
 }
 
 /// The members of a JSON object, in order. Non-string values are kept as JSON text, so that numbers keep all their
@@ -345,6 +355,13 @@ b"
         }
         assert!(table.cell(&"€".repeat(MAX_CELL)).ends_with("€ [cut]"));
         assert_eq!(table.shortened, 1);
+    }
+
+    #[test]
+    fn no_spreadsheet_splits_a_cell() {
+        for cell in ["a;=1", "a\t=1"] {
+            assert_eq!(csv_row(&["1.5".to_owned(), cell.to_owned()]), format!("\"1.5\",\"{cell}\"\n"));
+        }
     }
 
     #[test]

@@ -21,6 +21,7 @@ use mutirao_cli_support::{CliResult, CommandError, exit};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::WorkerState;
 use mutirao_wire::message_text::for_display::without_counts;
+use tempfile::TempDir;
 
 use crate::child::{NodeProcess, describe_exit};
 use crate::jobs::{self, DemoJobTotals};
@@ -160,44 +161,23 @@ pub(super) fn run(mut plan: ClusterPlan, presenter: &mut dyn Presenter, signals:
 /// Directory for the state and the logs. A temporary one is deleted on drop.
 pub(super) struct ClusterDir {
     pub(super) path: PathBuf,
-    kept: bool,
+    _temporary: Option<TempDir>,
 }
 
 impl ClusterDir {
     /// Creates the directory `keep`, or else a temporary one. The error is a message for the user.
     pub(super) fn new(keep: Option<&Path>) -> Result<ClusterDir, String> {
-        let (path, created) = match keep {
-            Some(path) => (path.to_owned(), fs::create_dir_all(path)),
-            None => {
-                let word = uuid::Uuid::new_v4().simple().to_string();
-                let name = format!("mutirao-cluster-{}-{}", std::process::id(), &word[..8]);
-                let path = std::env::temp_dir().join(name);
-                let created = create_private(&path);
-                (path, created)
-            }
-        };
-        created
-            .and_then(|()| path.canonicalize())
-            .map(|path| ClusterDir { path, kept: keep.is_some() })
-            .map_err(|error| format!("{}: {error}", path.display()))
-    }
-}
-
-/// Creates a directory that only this user can access.
-fn create_private(path: &Path) -> io::Result<()> {
-    #[cfg_attr(not(unix), allow(unused_mut))]
-    let mut builder = fs::DirBuilder::new();
-    #[cfg(unix)]
-    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    builder.create(path)
-}
-
-impl Drop for ClusterDir {
-    fn drop(&mut self) {
-        if !self.kept {
-            // Ignore errors: the system eventually cleans up its temporary directory.
-            let _: io::Result<()> = fs::remove_dir_all(&self.path);
+        if let Some(path) = keep {
+            let created = fs::create_dir_all(path).and_then(|()| path.canonicalize());
+            let path = created.map_err(|error| format!("{}: {error}", path.display()))?;
+            return Ok(ClusterDir { path, _temporary: None });
         }
+        let mut builder = tempfile::Builder::new();
+        #[cfg(unix)]
+        builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+        let dir = builder.prefix("mutirao-cluster-").tempdir().map_err(|error| error.to_string())?;
+        let path = dir.path().canonicalize().map_err(|error| format!("{}: {error}", dir.path().display()))?;
+        Ok(ClusterDir { path, _temporary: Some(dir) })
     }
 }
 

@@ -1,5 +1,5 @@
 //! Operating system services for both clients and nodes: clocks, the state directory, file stamps, atomic file
-//! replacement, inotify, permissions, inherited signals, and the program's name.
+//! replacement, walks, inotify, permissions, inherited signals, and the program's name.
 //!
 //! This crate depends on `primitives`. Code that only an event loop needs is in `runtime`, and process trees are in
 //! `process`.
@@ -18,6 +18,7 @@ mod signals;
 mod spaces;
 mod stamp;
 mod versions;
+mod walk;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -37,6 +38,7 @@ pub use signals::is_ignored;
 pub use spaces::{directory_without_spaces, place_without_spaces};
 pub use stamp::{FileStamp, nanoseconds_of, shows_changes};
 pub use versions::version_of;
+pub use walk::{walk, walk_error};
 
 /// Lets this process outlive the terminal in which it was started.
 pub fn detach_from_terminal() {

@@ -23,16 +23,10 @@ pub fn json_mistake(line: &[u8]) -> Option<&'static str> {
     if line.starts_with(b"\x1f\x8b") {
         return Some("this is compressed by gzip; send plain text");
     }
-    // Every second byte of ASCII text in UTF-16 is a NUL.
-    let begin = &line[..line.len().min(64)];
-    let is_utf16 = line.starts_with(b"\xff\xfe") || line.starts_with(b"\xfe\xff");
-    if is_utf16 || 3 * begin.iter().filter(|byte| **byte == 0).count() > begin.len() {
-        return Some("this is UTF-16; send it as UTF-8");
-    }
-    let text = match str::from_utf8(line) {
-        Ok(text) => text,
-        Err(_) => return Some("this is not UTF-8 but perhaps Latin-1 or Windows-1252; send it as UTF-8"),
+    let Ok(text) = str::from_utf8(line) else {
+        return Some("this is not UTF-8 but perhaps UTF-16, Latin-1 or Windows-1252; send it as UTF-8");
     };
+    let text = text.trim_start_matches('\0');
     if text.starts_with("HTTP/") || (METHODS.iter().any(|method| text.starts_with(method)) && text.contains("HTTP/")) {
         return Some("this is HTTP; expected lines of JSON");
     }
@@ -83,6 +77,7 @@ fn mistake_in_value(text: &str) -> Option<&'static str> {
                      quotes",
                 );
             }
+            '\0' => return Some("this has a NUL byte, as UTF-16 does; send it as UTF-8"),
             '/' | '#' => return Some("the text contains comments, which JSON does not allow; remove them"),
             '}' | ']' if last == ',' => return Some("there is a comma before the closing bracket"),
             '}' | ']' => {
@@ -174,6 +169,7 @@ mod tests {
             (b"{\"A\":\"caf\xe9\"}", "Latin-1"),
             (b"\xff\xfe{\0\"\0A\0", "UTF-16"),
             (b"{\0\"\0A\0\"\0:\x001\0}\0", "UTF-16"),
+            (b"\0{\0\"\0A\0\"\0:\x001\0}", "UTF-16"),
             (b"GET /jobs HTTP/1.1\r", "HTTP"),
             (b"HTTP/1.1 400 Bad Request\r", "HTTP"),
             (b"\x15\x03\x03\0\x02\x02F", "TLS"),

@@ -1,19 +1,26 @@
-//! Decodes and sanitises external text: files saved by editors, spreadsheets and shells (UTF-8 or UTF-16, with or
-//! without a byte order mark), and strings from peers.
+//! Decodes and sanitises external text: files saved by editors, spreadsheets and shells (UTF-8, or UTF-16 with
+//! a byte order mark), and strings from peers.
 
 mod decoder;
 
-use std::io::Read;
+use std::io::{self, Read};
 use std::str::Utf8Error;
 
 use crate::InvalidInput;
 
-pub use decoder::{TextDecoder, TextLine, TextLines};
+pub use decoder::{NotText, TextDecoder};
 
-/// Converts to UTF-8 without a byte order mark. Bytes that are neither UTF-8 nor UTF-16 are returned unchanged.
+/// Converts to UTF-8 without a byte order mark, or fails with [`NotText`]. Invalid UTF-8 is kept.
+pub fn try_to_utf8(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    // With room for the longest possible result, the decoder never has to split a character.
+    let mut decoded = Vec::with_capacity(2 * bytes.len() + 4);
+    TextDecoder::new(bytes).read_to_end(&mut decoded)?;
+    Ok(decoded)
+}
+
+/// Like [`try_to_utf8`], but returns bytes that are not text unchanged.
 pub fn to_utf8(bytes: Vec<u8>) -> Vec<u8> {
-    let mut decoded = Vec::new();
-    if TextDecoder::new(bytes.as_slice()).read_to_end(&mut decoded).is_ok() { decoded } else { bytes }
+    try_to_utf8(&bytes).unwrap_or(bytes)
 }
 
 /// Decodes a text file. In a file without LF, CR ends the lines. A trailing Ctrl-Z is dropped. An error gives the cause
@@ -26,8 +33,7 @@ pub fn decode(bytes: Vec<u8>) -> Result<String, InvalidInput> {
 
 /// Like [`decode`], but preserves every character, as passwords require.
 pub fn decode_exactly(bytes: Vec<u8>) -> Result<String, InvalidInput> {
-    let mut decoded = Vec::with_capacity(bytes.len());
-    TextDecoder::new(bytes.as_slice()).read_to_end(&mut decoded).map_err(|error| error.to_string())?;
+    let decoded = try_to_utf8(&bytes).map_err(|error| error.to_string())?;
     String::from_utf8(decoded).map_err(|error| {
         let good = error.utf8_error().valid_up_to();
         let reason = not_utf8(error.utf8_error());
@@ -166,8 +172,6 @@ mod tests {
             format!("\u{feff}{text}").into_bytes(),
             utf16(&format!("\u{feff}{text}"), u16::to_le_bytes),
             utf16(&format!("\u{feff}{text}"), u16::to_be_bytes),
-            utf16(text, u16::to_le_bytes),
-            utf16(text, u16::to_be_bytes),
         ] {
             assert_eq!(decode(saved.clone()).as_deref(), Ok(text), "{saved:?}");
         }
@@ -178,7 +182,14 @@ mod tests {
     fn the_line_breaks_and_the_end_mark_of_old_systems_are_understood_except_in_a_password() {
         assert_eq!(decode(b"a\rb\r\x1a".to_vec()).unwrap(), "a\nb\n");
         assert_eq!(decode_exactly(b"a\rb\x1a".to_vec()).unwrap(), "a\rb\x1a");
-        assert!(decode(b"PK\x03\x04".to_vec()).unwrap_err().to_string().contains(".xlsx"));
+    }
+
+    #[test]
+    fn utf16_without_a_mark_is_named_in_the_error() {
+        for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
+            let error = decode(utf16("a = 1\n", bytes)).unwrap_err().to_string();
+            assert!(error.contains("UTF-16 without a byte order mark"), "{error}");
+        }
     }
 
     #[test]

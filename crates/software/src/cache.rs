@@ -13,9 +13,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mutirao_client::files::bundle::{INSTALLER, SoftwareBundle};
 use mutirao_files::local::{create_symlink, with_path};
-use mutirao_os::{CommitMode, create_dir, create_scratch_dir, remove_all, replace_private, state_directory};
+use mutirao_os::{
+    CommitMode, create_dir, create_scratch_dir, remove_all, replace_private, state_directory, walk_error,
+};
 use mutirao_wire::conda::BUNDLE;
 use tempfile::{NamedTempFile, TempDir};
+use walkdir::WalkDir;
 
 use super::SoftwareReporter;
 use crate::conda::installer::is_self_contained;
@@ -173,19 +176,27 @@ pub(crate) fn trim(dir: &Path, limit: usize) -> io::Result<()> {
 
 /// Copies a directory tree, using hard links if the file system supports them.
 pub(crate) fn link_all(from: &Path, to: &Path) -> io::Result<()> {
-    if !from.is_dir() {
-        return fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop));
+    for entry in WalkDir::new(from).follow_links(true) {
+        let entry = entry.map_err(walk_error)?;
+        let target = if entry.depth() == 0 { to.to_owned() } else { to.join(entry.relative_path()) };
+        if entry.file_type().is_dir() {
+            fs::create_dir_all(target)?;
+        } else {
+            fs::hard_link(entry.path(), &target).or_else(|_| fs::copy(entry.path(), &target).map(drop))?;
+        }
     }
-    fs::create_dir_all(to)?;
-    fs::read_dir(from)?.try_for_each(|entry| entry.and_then(|it| link_all(&it.path(), &to.join(it.file_name()))))
+    Ok(())
 }
 
 /// Gives all files a fixed modification time, because a worker shares a file among bundles only if its time is the same
 /// in each.
 pub(crate) fn set_fixed_times(path: &Path) -> io::Result<()> {
-    if path.is_dir() {
-        return fs::read_dir(path)?.try_for_each(|entry| set_fixed_times(&entry?.path()));
+    for entry in WalkDir::new(path).follow_links(true) {
+        let entry = entry.map_err(walk_error)?;
+        if !entry.file_type().is_dir() {
+            let file = fs::File::options().read(true).write(cfg!(windows)).open(entry.path())?;
+            file.set_modified(UNIX_EPOCH + Duration::from_secs(1_000_000_000))?;
+        }
     }
-    let file = fs::File::options().read(true).write(cfg!(windows)).open(path)?;
-    file.set_modified(UNIX_EPOCH + Duration::from_secs(1_000_000_000))
+    Ok(())
 }

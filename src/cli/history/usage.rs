@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-use mutirao_batch::table::csv_field;
+use mutirao_batch::table::{csv_row, escape_formula};
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
@@ -217,13 +217,13 @@ fn report(
 }
 
 fn csv(accounts: &[AccountUsage]) -> String {
-    let mut text = "kind,name,jobs,slot_hours,cpu_hours,gpu_hours,unmeasured_hours".to_owned();
+    let mut text = "kind,name,jobs,slot_hours,cpu_hours,gpu_hours,unmeasured_hours\n".to_owned();
     for it in accounts {
-        let [slot, cpu, gpu, unmeasured] = [it.slot_time, it.cpu_time, it.gpu_time, it.unmeasured].map(hours);
-        let name = csv_field(one_line(&it.name));
-        text += &format!("\n{},{name},{},{slot},{cpu},{gpu},{unmeasured}", it.kind.as_str(), it.jobs);
+        let mut cells = vec![it.kind.as_str().to_owned(), escape_formula(one_line(&it.name)), it.jobs.to_string()];
+        cells.extend([it.slot_time, it.cpu_time, it.gpu_time, it.unmeasured].map(|time| hours(time).to_string()));
+        text += &csv_row(&cells);
     }
-    text
+    text.trim_end().to_owned()
 }
 
 fn table(accounts: &[AccountUsage], style: OutputStyle) -> String {

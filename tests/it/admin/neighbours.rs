@@ -338,7 +338,7 @@ fn the_accepting_cluster_gets_no_token_or_other_rights_at_the_connecting_one() {
             assert_eq!(challenge["CLAIMS"], token.rsplit_once('.').unwrap().0);
             let nonce = "b".repeat(32);
             let signed = sign(&token, &format!("callee {nonce} {} ", challenge["NONCE"].as_str().unwrap()));
-            let proof: String = signed.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+            let proof = data_encoding::HEXLOWER.encode(signed.as_ref());
             writeln!(socket, "{}", json!({"TASK": "AUTH", "RESPONSE": "OK", "NONCE": nonce, "PROOF": proof})).ok()?;
             assert!(lines.next()?.contains("PROVE"));
             assert!(lines.next()?.contains("SLOTS"), "no revocations come first");

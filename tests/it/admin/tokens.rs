@@ -91,7 +91,7 @@ fn the_documented_proof_works_once_and_cannot_be_reflected_or_relayed() {
     let mut honest = node.client();
     let answer = honest.ask(&challenge(&node.address()));
     let text = format!("caller {} {nonce} {}", answer["NONCE"].as_str().unwrap(), node.address());
-    let proof: String = sign(&keys.signed("node"), &text).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let proof = data_encoding::HEXLOWER.encode(sign(&keys.signed("node"), &text).as_ref());
     assert_eq!(honest.ask(&prove(&json!(proof)))["PERMISSIONS"][5], "node");
 
     let mut thief = node.client();

@@ -73,7 +73,7 @@ fn an_answer_that_cannot_be_read_fails_its_call_at_once_and_is_quoted() {
         ("nameless", "it has no `ID`", "{\"RESULT\": 5}"),
         ("stranger", "`ID` is \"a1\"", "{\"ID\": \"a1\""),
         ("cut", "the JSON is incomplete", "{\"a\": 1}"),
-        ("latin", "it is in Latin-1 or Windows-1252; expected UTF-8", "São"),
+        ("latin", "it is not UTF-8, but perhaps Latin-1", "S\u{fffd}o"),
     ] {
         let run = harness.begin("b.run", json!(case), Duration::from_secs(600));
         let (detail, _, retry) = failed(harness.wait_outcome(run));

@@ -191,7 +191,7 @@ fn a_master_on_the_port_of_discovery_leaves_it_to_discovery() {
 fn challenged(node: &NodeProcess, secret: &str) -> (LineClient, String) {
     let sign = |key: &str, text: &str| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()), text.as_bytes());
     let key = format!("node.{}", BASE64_URL_SAFE_NO_PAD.encode(sign(secret.trim(), "node")));
-    let hex = |text: &str| sign(&key, text).as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let hex = |text: &str| data_encoding::HEXLOWER.encode(sign(&key, text).as_ref());
     let mut client = node.client();
     let nonce = "a".repeat(24) + &hex(&"a".repeat(24))[..8];
     let answer = client.ask(&json!({"TASK": "AUTH", "ACTION": "CHALLENGE", "NONCE": nonce}).to_string());

@@ -123,7 +123,7 @@ fn inputs(seed: u64, count: usize) -> Vec<Vec<u8>> {
 
 /// Formats a request as its method and hex-encoded body, for comparison between parsers.
 fn summary(request: &HttpMessage) -> String {
-    let hex: String = request.body.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = data_encoding::HEXLOWER.encode(&request.body);
     format!("{} {hex}", request.line.split(' ').next().unwrap_or_default()).trim_end().to_owned()
 }
 

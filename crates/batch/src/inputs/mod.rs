@@ -10,6 +10,7 @@ mod preamble;
 mod records;
 mod rows;
 mod template;
+mod text_lines;
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -288,9 +289,6 @@ fn is_decimal_comma(value: &[u8]) -> bool {
 
 /// Fails for a value that is neither text in UTF-8 nor the name of a file that exists here.
 fn check_encoding(value: &[u8], line: u64) -> Result<(), String> {
-    if value.contains(&0) {
-        return Err(format!("line {line} has a NUL byte, so the file is not plain text; save the file as UTF-8"));
-    }
     let Err(error) = str::from_utf8(value) else { return Ok(()) };
     #[cfg(unix)]
     if Path::new(<std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(value)).symlink_metadata().is_ok() {
@@ -328,12 +326,34 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_not_utf8_passes_but_a_list_in_a_code_page_of_windows_does_not() {
-        let name = EachInputs::lines(sh("ls"), &b"S\xe3o\n"[..], true).unwrap().next().unwrap().unwrap();
+    fn a_name_that_is_not_utf8_passes_with_nul_bytes_but_a_list_in_a_code_page_does_not() {
+        let name = EachInputs::names(sh("ls"), &b"S\xe3o\0"[..]).unwrap().next().unwrap().unwrap();
         assert_eq!(name.line, r#"_in0='S'"$(printf '\343')"'o'; ls "$_in0""#);
         assert_eq!(name.row.as_str(), r#"{"N":1,"INPUTS":{"input":"S\\xe3o"}}"#);
-        let list = lines(EachInputs::lines(sh("ls"), &b"a\r\nS\xe3o\r\nb\r\n"[..], true));
-        assert!(matches!(&list[..], [_, error] if error.starts_with("line 2") && error.contains("1252")), "{list:?}");
+        for text in [&b"a\r\nS\xe3o\r\nb\r\n"[..], b"a\nS\xe3o\nb\n"] {
+            let list = lines(EachInputs::lines(sh("ls"), text, true));
+            let [_, error] = &list[..] else { panic!("{list:?}") };
+            assert!(error.starts_with("line 2") && error.contains("1252") && error.contains("-0"), "{error}");
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_line_that_is_not_utf8_passes_if_it_names_a_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let name = [dir.path().as_os_str().as_encoded_bytes(), b"/S\xe3o"].concat();
+        std::fs::write(<std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(&name), "").unwrap();
+        let mut inputs = EachInputs::lines(sh("ls"), io::Cursor::new(name.clone()), true).unwrap();
+        assert_eq!(inputs.next().unwrap().unwrap().values, [name]);
+    }
+
+    #[test]
+    fn a_list_that_is_not_text_gives_no_job() {
+        let utf16 = Vec::from_iter("日本\na\n".encode_utf16().flat_map(u16::to_le_bytes));
+        for bytes in [utf16, b"PK\x03\x04\n\0".to_vec(), b"a\nb\0c\0".to_vec()] {
+            let list = lines(EachInputs::lines(sh("ls"), io::Cursor::new(bytes), true));
+            assert!(matches!(&list[..], [error] if error.contains("-0") && error.contains("UTF-16")), "{list:?}");
+        }
     }
 
     #[test]

@@ -2,9 +2,8 @@
 
 use std::io;
 
-use mutirao_wire::text::TextLine;
-
 use super::rows::SEPARATORS;
+use super::text_lines::TextLine;
 
 /// How many lines are searched for the header.
 const MAX_LINES: usize = 200;

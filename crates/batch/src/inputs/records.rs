@@ -6,9 +6,13 @@ use std::iter;
 use std::path::Path;
 
 use mutirao_wire::MAX_JSON_BYTES;
-use mutirao_wire::text::{TextDecoder, TextLines};
+use mutirao_wire::text::NotText;
 
-use super::{LazyItems, check_encoding, warn};
+use super::text_lines::{BOM, TextLines};
+use super::{LazyItems, check_encoding};
+
+const NUL_IN_LINES: &str = "the input has a NUL byte; add -0 if NUL bytes separate the inputs, or, if it is \
+    a spreadsheet, compressed, UTF-32, or UTF-16 without a byte order mark, save it as text in UTF-8";
 
 /// The [`lines`] of a file, or with `null` its [`names`]. `-` is standard input.
 pub(super) fn open(path: &Path, null: bool) -> Result<LazyItems<Vec<u8>>, String> {
@@ -25,23 +29,14 @@ pub(super) fn open(path: &Path, null: bool) -> Result<LazyItems<Vec<u8>>, String
 
 /// The decoded lines, without their line breaks.
 pub(super) fn lines(source: impl Read) -> impl Iterator<Item = Result<Vec<u8>, String>> {
-    let mut has_warned = false;
-    TextLines::new(TextDecoder::for_file_names(source), MAX_JSON_BYTES).map(move |line| {
-        let line = line.map_err(|error| format!("the input cannot be read: {error}"))?;
-        if line.bytes.contains(&0) {
-            return Err("the input has a NUL byte; add -0 if NUL bytes separate the inputs".to_owned());
-        }
-        match check_encoding(&line.bytes, line.number) {
-            // A CR shows that the list comes from Windows, so the invalid UTF-8 is text in a Windows code page. In
-            // other lists, it may be the name of a file that only the workers have.
-            Err(error) if line.end == Some(b'\r') => return Err(error),
-            Err(error) if !std::mem::replace(&mut has_warned, true) => {
-                warn(&format!(
-                    "{error} (ignore this if the inputs are file names); the input's bytes are passed on as they are"
-                ));
-            }
-            _ => {}
-        }
+    // Do not wait for the source before the first line is needed.
+    iter::once_with(|| TextLines::new(source)).flatten().map(|line| {
+        let line = line.map_err(|error| match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+            Some(NotText::Nul) => NUL_IN_LINES.to_owned(),
+            _ => format!("the input cannot be read: {error}"),
+        })?;
+        check_encoding(&line.bytes, line.number)
+            .map_err(|error| format!("{error}, or pass file names with NUL bytes between them, and add -0"))?;
         Ok(line.bytes)
     })
 }
@@ -63,7 +58,7 @@ pub(super) fn names(source: impl Read) -> impl Iterator<Item = Result<Vec<u8>, S
             )));
         }
         // PowerShell puts a byte order mark before whatever it writes into a pipe.
-        let unmarked = if is_first { name.strip_prefix("\u{feff}".as_bytes()).map(<[u8]>::to_vec) } else { None };
+        let unmarked = if is_first { name.strip_prefix(BOM).map(<[u8]>::to_vec) } else { None };
         is_first = false;
         Some(Ok(unmarked.unwrap_or(name)))
     })

@@ -1,14 +1,15 @@
 //! Reads a table whose first row names the columns, as spreadsheets and PowerShell save it.
 //!
-//! Fields are separated by commas, semicolons, tabs or bars. An ambiguous row is an error, because a lenient CSV parser
-//! would read the rest of the file as one field after an unclosed quote.
+//! Fields are separated by commas, semicolons, tabs or bars. The parser accepts any text, so its fields are checked
+//! here: after an unclosed quote, it would read the rest of the file as one field.
 
 use std::io::Read;
 use std::vec;
 
-use mutirao_wire::text::{TextDecoder, TextLine, TextLines};
+use csv_core::{ReadFieldResult, ReaderBuilder, Terminator};
 use mutirao_wire::{MAX_JSON_BYTES, quote};
 
+use super::text_lines::{TextLine, TextLines};
 use super::{InputValues, check_encoding, is_decimal_comma, preamble};
 
 /// The candidate separators. If several are equally frequent in the first row, the last in this list wins.
@@ -22,6 +23,7 @@ pub(super) struct CsvRows<R> {
     lines: TextLines<R>,
     /// The field separator. `None` for a single column, in which a decimal comma needs no quotes.
     separator: Option<u8>,
+    parser: csv_core::Reader,
     /// Whether the first row has blanks around its separators, as in a table that was typed by hand.
     is_padded: bool,
     pub(super) names: Vec<String>,
@@ -38,12 +40,13 @@ impl<R: Read> CsvRows<R> {
     /// Reads the header. An unnamed column is named by its number, or like `column1` if that is taken. `columns` lists
     /// those that the command uses, which helps to distinguish the header from a title.
     pub(super) fn new(source: R, columns: &[String]) -> Result<CsvRows<R>, String> {
-        let mut lines = TextLines::new(TextDecoder::new(source), MAX_JSON_BYTES);
+        let mut lines = TextLines::new(source);
         let lookahead = preamble::skip(&mut lines, columns).map_err(|error| error.to_string())?.into_iter();
         let mut rows = CsvRows {
             lookahead,
             lines,
             separator: None,
+            parser: csv_core::Reader::default(),
             is_padded: false,
             names: Vec::new(),
             decimal_comma: None,
@@ -61,11 +64,14 @@ impl<R: Read> CsvRows<R> {
                 text if text.iter().all(|byte| SEPARATORS.contains(byte) || b" \"".contains(byte)) => {}
                 _ => {
                     // A quoted column name may span lines, so keep reading until all quotes are closed.
-                    let mut text = line.bytes;
+                    let mut text = [&line.bytes[..], b"\n"].concat();
                     while memchr::memchr_iter(b'"', &text).count() % 2 == 1 {
                         rows.extend(&mut text, line.number)?;
                     }
                     rows.separator = stated.or_else(|| separator(&text));
+                    // Decoded text has no NUL, so that separates nothing.
+                    let delimiter = rows.separator.unwrap_or(0);
+                    rows.parser = ReaderBuilder::new().delimiter(delimiter).terminator(Terminator::Any(b'\n')).build();
                     rows.name_columns(text, line.number)?;
                     return Ok(rows);
                 }
@@ -128,52 +134,54 @@ impl<R: Read> CsvRows<R> {
         let next = self.next_line()?;
         let next = next.filter(|_| text.len() <= MAX_JSON_BYTES);
         let next = next.ok_or_else(|| format!("line {line}: a quote is not closed within {MAX_JSON_BYTES} bytes"))?;
-        text.push(b'\n');
         text.extend(next.bytes);
+        text.push(b'\n');
         Ok(())
     }
 
-    /// The fields of the row that begins with this line.
+    /// The fields of the row that begins with `text`, which ends with a line break and is not blank.
     fn split(&mut self, mut text: Vec<u8>, line: u64) -> Result<InputValues, String> {
         let mut fields = Vec::new();
         let mut at = 0;
-        while at <= text.len() {
+        loop {
             let blanks = text[at..].iter().take_while(|byte| **byte == b' ').count();
             let is_quoted = text.get(at + blanks) == Some(&b'"');
+            // The parser recognises a quote only at the very start of a field.
+            let start = if is_quoted { at + blanks } else { at };
+            at = start;
             let mut field = Vec::new();
-            if is_quoted {
-                at += blanks + 1;
-                loop {
-                    match text[at..] {
-                        [] => self.extend(&mut text, line)?,
-                        [b'"', b'"', ..] => {
-                            field.push(b'"');
-                            at += 2;
-                        }
-                        [b'"', ..] => break,
-                        [byte, ..] => {
-                            field.push(byte);
-                            at += 1;
-                        }
-                    }
+            let is_last = loop {
+                let mut part = [0; 256];
+                let (result, read, written) = self.parser.read_field(&text[at..], &mut part);
+                at += read;
+                field.extend_from_slice(&part[..written]);
+                match result {
+                    ReadFieldResult::OutputFull => {}
+                    ReadFieldResult::InputEmpty => self.extend(&mut text, line)?,
+                    ReadFieldResult::Field { record_end } => break record_end,
+                    ReadFieldResult::End => break true,
                 }
-                at += 1;
-            }
-            let bare = text[at..].split(|byte| Some(*byte) == self.separator).next().unwrap_or_default();
-            at += bare.len() + 1;
-            if !is_quoted {
-                field = if self.is_padded { bare.trim_ascii() } else { bare }.to_vec();
-            } else if !bare.trim_ascii().is_empty() {
-                return Err(format!("line {line}: text follows a closing quote; write a quote within quotes as \"\""));
+            };
+            if is_quoted {
+                field = within_quotes(field, &text[start..at - 1]).ok_or_else(|| {
+                    format!("line {line}: text follows a closing quote; write a quote within quotes as \"\"")
+                })?;
+            } else if self.is_padded {
+                field = field.trim_ascii().to_vec();
             }
             check_encoding(&field, line)?;
             fields.push(field);
+            if is_last {
+                return Ok(fields);
+            }
         }
-        Ok(fields)
     }
 
     fn read(&mut self) -> Result<Option<InputValues>, String> {
         while let Some(line) = self.next_line()? {
+            if line.bytes.trim_ascii().is_empty() {
+                continue;
+            }
             let is_split = self.separator.is_none() && separator(&line.bytes).is_some_and(|found| found != b'|');
             if is_split && !is_decimal_comma(&line.bytes) {
                 return Err(format!(
@@ -183,7 +191,7 @@ impl<R: Read> CsvRows<R> {
                     quote(&self.names.concat(), 40)
                 ));
             }
-            let mut fields = self.split(line.bytes, line.number)?;
+            let mut fields = self.split([&line.bytes[..], b"\n"].concat(), line.number)?;
             let used = fields.iter().rposition(|field| !field.trim_ascii().is_empty());
             let Some(last) = used else { continue };
             let columns = self.names.len();
@@ -211,6 +219,16 @@ impl<R: Read> Iterator for CsvRows<R> {
     fn next(&mut self) -> Option<Self::Item> {
         self.read().transpose()
     }
+}
+
+/// Takes a `field` that was parsed from the quoted `source`, and removes the blanks that follow the closing quote.
+/// Returns `None` if other text follows it.
+fn within_quotes(mut field: Vec<u8>, source: &[u8]) -> Option<Vec<u8>> {
+    let quoted = source.trim_ascii_end();
+    field.truncate(field.len().saturating_sub(source.len() - quoted.len()));
+    // Before the closing quote, each quote of the field is written twice.
+    let expected = 2 + field.len() + memchr::memchr_iter(b'"', &field).count();
+    (quoted.ends_with(b"\"") && quoted.len() == expected).then_some(field)
 }
 
 /// The most frequent separator outside quotes.
@@ -249,6 +267,15 @@ mod tests {
     }
 
     #[test]
+    fn a_field_may_have_any_length() {
+        for length in [0, 254, 255, 256, 257, 512, 50_000] {
+            let long = "x".repeat(length);
+            assert_eq!(read(format!("a,b\n1,{long}\n").as_bytes()).unwrap()[1], format!("1|{long}"));
+            assert_eq!(read(format!("a,b\n1,\"{long}\n\n\"\n").as_bytes()).unwrap()[1], format!("1|{long}\n\n"));
+        }
+    }
+
+    #[test]
     fn rows_of_units_and_totals_are_noticed() {
         let odd = |text: &str, used: usize| {
             let mut rows = CsvRows::new(text.as_bytes(), &[]).unwrap();
@@ -268,6 +295,10 @@ mod tests {
             (b"a,b\n1\n", "line 2 has 1 fields"),
             (b"a,b\n\"1,2\n3,4\n", "line 2: a quote is not closed"),
             (b"a,b\n\"1\"2,3\n", "line 2: text follows"),
+            (b"a,b\n\"1\"2\",3\n", "line 2: text follows"),
+            (b"a,b\n\"1,2\n\"3\",4\n", "line 2: text follows"),
+            (b"PK\x03\x04\x14\0", "spreadsheet"),
+            (b"a\0,\0b\0\n\0", "UTF-16 without a byte order mark"),
             (b"Report\na;b\n", "remove any lines above"),
             (b"a,a\n", "two columns"),
             (b"a;b\r\nS\xe3o;1\r\n", "Windows-1252"),

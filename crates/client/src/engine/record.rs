@@ -23,6 +23,7 @@ use std::io::{self, BufRead, BufReader, BufWriter, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use data_encoding::HEXLOWER;
 use mutirao_wire::{Address, JobId};
 use ring::digest::{SHA256, digest};
 
@@ -310,7 +311,7 @@ impl SubmissionRecord {
 fn paths(base: &Path, master: &Address, work: &[u8]) -> impl Iterator<Item = PathBuf> {
     let mut whole = format!("{master}\n").into_bytes();
     whole.extend_from_slice(work);
-    let hash: String = digest(&SHA256, &whole).as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash = HEXLOWER.encode(&digest(&SHA256, &whole).as_ref()[..16]);
     (0..MAX_RUNS).map(move |n| base.join(DIRECTORY).join(format!("{hash}-{n}")))
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io::{self, Read, Seek};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Once, OnceLock};
 
@@ -14,7 +14,7 @@ use mutirao_files::{Object, TreeNode, TreePath, listing};
 use mutirao_os::{FileStamp, state_directory};
 use mutirao_wire::InvalidInput;
 use mutirao_wire::files::{MAX_FILES, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_file_name, is_reserved};
-use mutirao_wire::text::{TextDecoder, to_utf8};
+use mutirao_wire::text::TextDecoder;
 
 use super::compiled::CompiledInput;
 use super::{bundle, format_paths, is_dash, note};
@@ -142,20 +142,13 @@ impl InputFiles {
 
     /// Adds the file of `--params-file`. A text in UTF-16 or with a byte order mark is decoded.
     pub fn add_params(&mut self, path: &Path) -> io::Result<()> {
-        let mut copy = tempfile::tempfile()?;
         let mut add = || {
-            let mut from: Box<dyn Read> = if is_dash(path) {
+            let from: Box<dyn Read> = if is_dash(path) {
                 Box::new(io::stdin())
             } else {
                 Box::new(links::follow(path).and_then(|_| File::open(path))?)
             };
-            io::copy(&mut from, &mut copy)?;
-            let mut start = Vec::new();
-            copy.rewind().and_then(|()| (&copy).take(4).read_to_end(&mut start)).and_then(|_| copy.rewind())?;
-            match to_utf8(start.clone()) == start {
-                true => self.scan.add_stream(name(PARAMS_FILE), &copy, None),
-                false => self.scan.add_stream(name(PARAMS_FILE), TextDecoder::new(&copy), None),
-            }
+            self.scan.add_stream(name(PARAMS_FILE), TextDecoder::new(from), None)
         };
         add().map_err(with_path(path))?;
         self.use_params_file()

@@ -1,6 +1,7 @@
 //! Checks the counters in a student master's performance report (protocol generation 2026/2) for consistency, and
 //! formats them as a row of `reports.csv`.
 
+use csv::WriterBuilder;
 use mutirao_wire::course::VERSION;
 use serde_json::Value;
 
@@ -46,7 +47,10 @@ pub fn csv_row(report: &Value, received_ms: u128) -> String {
     let loans = find(report, &["loans"]).as_array().into_iter().flatten().map(|loan| text(&loan["loan_id"]));
     let cells = labels.into_iter().chain(COUNTERS.split(';').map(|key| find(report, &[key]))).map(text);
     let cells = cells.chain([loans.collect::<Vec<_>>().join(" "), inconsistencies(report)]);
-    // Prevent CSV injection: a sender must not be able to add columns or spreadsheet formulas.
-    let mark = |cell: &str| if cell.starts_with(['=', '+', '-', '@']) { ";'" } else { ";" };
-    cells.fold(received_ms.to_string(), |row, cell| row + mark(&cell) + &cell.replace([';', '"'], "_")) + "\n"
+    // A sender must not be able to add spreadsheet formulas.
+    let cells = cells.map(|cell| if cell.starts_with(['=', '+', '-', '@']) { format!("'{cell}") } else { cell });
+    let cells = [received_ms.to_string()].into_iter().chain(cells);
+    let mut row = Vec::new();
+    WriterBuilder::new().delimiter(b';').from_writer(&mut row).write_record(cells).expect("a vector takes any row");
+    String::from_utf8(row).expect("the cells are UTF-8")
 }

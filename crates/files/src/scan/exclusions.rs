@@ -10,7 +10,7 @@ use std::sync::Arc;
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use mutirao_os::FileStamp;
-use mutirao_wire::text::to_utf8;
+use mutirao_wire::text::try_to_utf8;
 
 use crate::local::with_path;
 use crate::project::is_bookkeeping;
@@ -178,7 +178,7 @@ fn innermost_verdict(files: &[(TreePath, Gitignore)], name: &TreePath, is_dir: b
 fn read_patterns(file: &Path) -> io::Result<Option<Gitignore>> {
     let text = match fs::read(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        text => to_utf8(text.map_err(with_path(file))?),
+        text => text.and_then(|bytes| try_to_utf8(&bytes)).map_err(with_path(file))?,
     };
     matcher(String::from_utf8_lossy(&text).split(['\r', '\n']).map(str::to_owned)).map(Some).map_err(with_path(file))
 }

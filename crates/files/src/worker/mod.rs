@@ -23,7 +23,6 @@ use std::time::{Duration, Instant, SystemTime};
 pub use input_tree::InputTree;
 use mutirao_auth::nonce;
 use mutirao_os::{FileStamp, create_scratch_dir, nanoseconds_of, shows_changes};
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::files::{PARAMS_FILE, STDIN_FILE};
 pub use outputs::RunOutputs;
 use watch::{ChangeMonitor, ChangeWatch, Suspects};
@@ -611,18 +610,10 @@ fn walk_from(dir: &Path, top: &TreePath, visit: VisitFn<'_>) -> io::Result<()> {
     }
 }
 
-/// Recursively visits the entries of `dir`, whose tree path is `name`, in sorted order. Symlinks are not followed.
+/// Visits the entries below `dir`, whose tree path is `name`, in sorted order. Symlinks are not followed.
 fn walk(dir: &Path, name: &TreePath, visit: VisitFn<'_>) -> io::Result<()> {
-    let read = |entry: io::Result<fs::DirEntry>| entry.and_then(|entry| Ok((entry.file_name(), entry.metadata()?)));
-    let mut entries: Vec<_> =
-        fs::read_dir(dir).and_then(|entries| entries.map(read).collect()).map_err(with_path(dir))?;
-    entries.order_by(|(one, _), (other, _)| one.cmp(other));
-    for (part, metadata) in entries {
-        let path = dir.join(&part);
-        let name = name.child(&part);
-        if visit(&name, &path, &metadata)? {
-            walk(&path, &name, visit)?;
-        }
-    }
-    Ok(())
+    mutirao_os::walk(dir, |below, found| {
+        let name = below.iter().fold(name.clone(), |name, part| name.child(part));
+        visit(&name, &dir.join(below), found)
+    })
 }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use mutirao_wire::Refuses;
 use ring::hmac;
 
@@ -29,7 +30,7 @@ impl Entropy {
 
     /// A new key for a group: 64 hexadecimal digits.
     pub(crate) fn key(&mut self) -> String {
-        hex(self.draw().as_ref())
+        HEXLOWER.encode(self.draw().as_ref())
     }
 
     /// A new challenge: 32 hexadecimal digits.
@@ -79,13 +80,13 @@ impl ProofClaim<'_> {
     /// Computes the proof, as 64 hexadecimal digits.
     pub(super) fn prove(&self, key: &str) -> String {
         let key = hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes());
-        hex(hmac::sign(&key, &self.text()).as_ref())
+        HEXLOWER.encode(hmac::sign(&key, &self.text()).as_ref())
     }
 
     /// Verifies `proof` in constant time.
     pub(super) fn verify(&self, key: &str, proof: &str) -> bool {
         let key = hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes());
-        decode_hex(proof).is_some_and(|proof| hmac::verify(&key, &self.text(), &proof).is_ok())
+        HEXLOWER_PERMISSIVE.decode(proof.as_bytes()).is_ok_and(|proof| hmac::verify(&key, &self.text(), &proof).is_ok())
     }
 
     /// The signed text. No part contains a zero byte, so different claims have different texts.
@@ -98,16 +99,6 @@ impl ProofClaim<'_> {
         let parts = ["mutirao group", end, self.group_id, self.initiator, self.accepter, self.asked, self.countered];
         parts.join("\0").into_bytes()
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn decode_hex(hex: &str) -> Option<Vec<u8>> {
-    let nibble = |digit: u8| char::from(digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let pairs = hex.as_bytes().chunks(2);
-    pairs.map(|pair| Some(nibble(*pair.first()?)? << 4 | nibble(*pair.get(1)?)?)).collect()
 }
 
 #[cfg(test)]
@@ -148,7 +139,7 @@ mod tests {
     fn hmac_matches_the_rfc_test_vector() {
         // RFC 4231, test case 2.
         let key = hmac::Key::new(hmac::HMAC_SHA256, b"Jefe");
-        let tag = hex(hmac::sign(&key, b"what do ya want for nothing?").as_ref());
+        let tag = HEXLOWER.encode(hmac::sign(&key, b"what do ya want for nothing?").as_ref());
         assert_eq!(tag, "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843");
     }
 

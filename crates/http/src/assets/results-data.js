@@ -130,10 +130,15 @@ export function sorted(rows, column, direction) {
  * @param {Column[]} columns
  */
 export function csv(rows, columns) {
-  const field = (/** @type {string} */ text) => {
-    const safe = /^\s*[-=+@]/.test(text) && !NUMBER.test(text) ? `'${text}` : text;
-    return /[,"\n\r;\t]/.test(safe) ? `"${safe.replaceAll('"', '""')}"` : safe;
+  const format = (/** @type {string[]} */ cells) => {
+    // Some spreadsheets also split at semicolons and tabs.
+    const quotesAll = cells.some(text => /[;\t]/.test(text));
+    const fields = cells.map(text => {
+      const safe = /^\s*[-=+@]/.test(text) && !NUMBER.test(text) ? `'${text}` : text;
+      return quotesAll || /[,"\n\r]/.test(safe) ? `"${safe.replaceAll('"', '""')}"` : safe;
+    });
+    return `${fields.join(',')}\n`;
   };
   const lines = [columns.map(column => column.title), ...rows.map(row => columns.map(column => cell(row, column)))];
-  return `\ufeff${lines.map(line => `${line.map(field).join(',')}\n`).join('')}`;
+  return `\ufeff${lines.map(format).join('')}`;
 }

@@ -342,25 +342,24 @@ fn is_clean_exit(end: &TreeExit, handles_term: bool) -> bool {
 
 /// Lists these paths in `dir` recursively. Each may be a symlink to the newest of several checkpoints.
 fn snapshot_of(dir: &Path, names: &[PathBuf]) -> io::Result<CheckpointSnapshot> {
-    let mut open = Vec::new();
+    let mut tops = Vec::new();
     for name in names {
         match dir.join(name).canonicalize() {
-            Ok(top) if top.starts_with(dir.canonicalize()?) => open.push((name.clone(), top)),
+            Ok(top) if top.starts_with(dir.canonicalize()?) => tops.push((name.clone(), top)),
             Ok(_) => return Err(io::Error::other("the checkpoint is a link that leads out of the job's directory")),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
     }
     let mut entries = Vec::new();
-    while let Some((name, path)) = open.pop() {
-        let entry = CheckpointEntry::at(name, path)?;
-        if entry.stamp.kind.is_dir() {
-            for child in fs::read_dir(&entry.path)? {
-                let child = child?;
-                open.push((entry.name.join(child.file_name()), child.path()));
-            }
-        }
-        entries.push(entry);
+    for (name, path) in tops {
+        let top = CheckpointEntry::at(name, path)?;
+        mutirao_os::walk(&top.path, |below, found| {
+            let stamp = FileStamp::of(found);
+            entries.push(CheckpointEntry { name: top.name.join(below), path: top.path.join(below), stamp });
+            Ok(true)
+        })?;
+        entries.push(top);
     }
     entries.order_by(|one, other| one.name.cmp(&other.name));
     Ok(CheckpointSnapshot(entries))

@@ -57,10 +57,12 @@ impl AnswerParser {
     /// Processes the next complete line. An object over several lines may have at most `max` bytes.
     pub(super) fn parse_line(&mut self, line: ProgramLine, max: usize) -> Vec<ParsedOutput> {
         let mut parsed = Vec::new();
-        if let Some(encoding) = line.other_encoding {
+        // An object in UTF-16 can be valid UTF-8, with a NUL after each character.
+        if !line.is_utf8 || line.text.contains("{\0") {
             parsed.extend(self.flush());
-            let answer = unreadable(&line.text, || format!("it is in {encoding}; expected UTF-8"));
-            parsed.push(answer.unwrap_or(ParsedOutput::Other(line.text)));
+            let text = line.text.trim_start_matches(char::REPLACEMENT_CHARACTER).replace('\0', "");
+            let answer = unreadable(&text, || "it is not UTF-8, but perhaps Latin-1 or UTF-16".to_owned());
+            parsed.push(answer.unwrap_or(ParsedOutput::Other(text)));
             return parsed;
         }
         let text = line.text;
@@ -289,7 +291,7 @@ mod tests {
     use super::*;
 
     fn parse_line(answers: &mut AnswerParser, text: &str) -> Vec<ParsedOutput> {
-        answers.parse_line(ProgramLine { text: text.to_owned(), is_truncated: false, other_encoding: None }, 10_000)
+        answers.parse_line(ProgramLine { text: text.to_owned(), is_truncated: false, is_utf8: true }, 10_000)
     }
 
     /// Parses these lines, which must not leave an incomplete object.
@@ -400,18 +402,24 @@ mod tests {
     }
 
     #[test]
-    fn other_encodings_are_named() {
-        let mut answers = AnswerParser::default();
-        let mut line = |text: &str| {
-            answers.parse_line(
-                ProgramLine { text: text.to_owned(), is_truncated: false, other_encoding: Some("Latin-1") },
-                99,
-            )
+    fn an_answer_in_another_encoding_fails_its_request() {
+        let parse = |bytes: &[u8]| {
+            let mut answers = AnswerParser::default();
+            let mut parsed = Vec::new();
+            crate::program::lines::read_lines(bytes, 99, |line| {
+                parsed.extend(answers.parse_line(line, 99));
+                true
+            });
+            parsed
         };
-        let parsed = line(r#"{"ID":"7","RESULT":"São"}"#);
-        let [ParsedOutput::Unreadable { id: Some(7), detail, .. }] = parsed.as_slice() else { panic!("{parsed:?}") };
-        assert!(detail.contains("it is in Latin-1; expected UTF-8") && detail.contains("São"), "{detail}");
-        assert_eq!(line("São"), [other("São")]);
+        let utf16 = |text: &str| Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+        let latin = b"{\"ID\":\"7\",\"RESULT\":\"S\xe3o\"}".to_vec();
+        for bytes in [latin, utf16(r#"{"ID":"7","RESULT":1}"#), utf16("\u{feff}{\"ID\":\"7\",\"RESULT\":1}")] {
+            let parsed = parse(&bytes);
+            let [ParsedOutput::Unreadable { id: Some(7), detail, .. }] = &parsed[..] else { panic!("{parsed:?}") };
+            assert!(detail.contains("it is not UTF-8") && detail.contains("RESULT"), "{detail}");
+        }
+        assert_eq!(parse(b"S\xe3o"), [other("S\u{fffd}o")]);
     }
 
     #[test]

@@ -320,7 +320,7 @@ mod tests {
         let write = |file: &str, bytes: &[u8]| fs::write(dir.path().join(file), bytes).unwrap();
         write("a.toml", manifest("same").as_bytes());
         write("b.toml", manifest("same").as_bytes());
-        write("c.toml", b"\xff\xfe");
+        write("c.toml", b"S\xe3o");
         write("d.toml", &vec![b'#'; 70_000]);
         write("e.toml", manifest("e").as_bytes());
         let mut directory = ManifestDirectory::new(dir.path().to_owned());

@@ -18,8 +18,8 @@ pub(super) struct ProgramLine {
     pub(super) text: String,
     /// Whether the line was longer than the limit.
     pub(super) is_truncated: bool,
-    /// The assumed encoding, if it is not UTF-8.
-    pub(super) other_encoding: Option<&'static str>,
+    /// Whether the line was valid UTF-8. If not, `text` has replacement characters.
+    pub(super) is_utf8: bool,
 }
 
 /// Reads lines of at most `max` bytes until the end of `from`, or until `on_line` returns false. Of longer lines, only
@@ -82,26 +82,10 @@ fn is_object(bytes: &[u8]) -> bool {
 
 fn take_line(line: &mut Vec<u8>, is_truncated: bool) -> ProgramLine {
     let bytes = std::mem::take(line);
-    // In UTF-16, half of the bytes of plain text are zero.
-    let is_wide = bytes.iter().filter(|byte| **byte == 0).count() > bytes.len() / 3;
-    if is_wide {
-        let text: String = bytes.iter().filter(|byte| (1..0x80).contains(*byte)).copied().map(char::from).collect();
-        return ProgramLine { text: text.trim_end().to_owned(), is_truncated, other_encoding: Some("UTF-16") };
-    }
-    let mut text = String::with_capacity(bytes.len());
-    let mut other_encoding = None;
-    for chunk in bytes.utf8_chunks() {
-        text += chunk.valid();
-        // Decode invalid UTF-8 as Latin-1, where each byte equals its code point. Skip the end of a truncated line,
-        // which may just be an incomplete character.
-        let is_end = is_truncated && text.len() + chunk.invalid().len() >= TRUNCATED_PREFIX_BYTES;
-        if !chunk.invalid().is_empty() && !is_end {
-            other_encoding = Some("Latin-1 or Windows-1252");
-            text.extend(chunk.invalid().iter().copied().map(char::from));
-        }
-    }
-    let text = text.trim_start_matches('\u{feff}').trim_end_matches(['\n', '\r']).to_owned();
-    ProgramLine { text, is_truncated, other_encoding }
+    // A truncated line may end with an incomplete character.
+    let is_utf8 = is_truncated || str::from_utf8(&bytes).is_ok();
+    let text = String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').trim_end_matches(['\n', '\r']).to_owned();
+    ProgramLine { text, is_truncated, is_utf8 }
 }
 
 /// Formats a request to a program.

@@ -7,10 +7,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mutirao_os::FileStamp;
 use mutirao_os::inotify::{ATTRIB, CLOSE_WRITE, Inotify, MODIFY, MOVE_SELF, NAME_CHANGES};
-
-use super::contents::walk;
+use mutirao_os::{FileStamp, walk};
 
 pub(super) fn is_cache(path: &Path) -> bool {
     path.ends_with("__pycache__") || path.ends_with("var/cache/fontconfig")

@@ -9,7 +9,8 @@ use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mutirao_os::{FileStamp, remove_all};
+use data_encoding::HEXLOWER;
+use mutirao_os::{FileStamp, remove_all, walk};
 use mutirao_wire::stable_text::format_stable;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
@@ -61,7 +62,7 @@ pub(super) fn digest_of(bytes: &[u8]) -> String {
 }
 
 fn to_hex(digest: ring::digest::Digest) -> String {
-    format!("{:032x}", u128::from_be_bytes(*digest.as_ref().first_chunk().expect("a hash has 32 bytes")))
+    HEXLOWER.encode(&digest.as_ref()[..16])
 }
 
 fn digest_at(path: &Path, found: &Metadata) -> io::Result<String> {
@@ -95,22 +96,6 @@ fn permissions_of(file: &Metadata) -> String {
 
 fn key_of(path: &Path) -> String {
     format_stable("%", &[&path.to_owned()]).0
-}
-
-/// Walks the tree below `top` with relative paths, visiting each directory before its entries. `visit` returns whether
-/// to descend.
-pub(super) fn walk(top: &Path, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<bool>) -> io::Result<()> {
-    let mut dirs = vec![PathBuf::new()];
-    while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(top.join(&dir))?.collect::<io::Result<Vec<_>>>()? {
-            let path = dir.join(entry.file_name());
-            let found = entry.metadata()?;
-            if visit(&path, &found)? && found.is_dir() {
-                dirs.push(path);
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Synchronises the inputs in a setup directory with the paths `only` in `from`. The setup's products are kept.

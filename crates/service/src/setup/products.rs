@@ -12,10 +12,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use mutirao_os::{FileStamp, create_scratch_dir, remove_all};
+use mutirao_os::{FileStamp, create_scratch_dir, remove_all, walk};
 
 use super::changes::{ChangeWatcher, entry_hashes, fingerprint, is_cache};
-use super::contents::{FILES, copy, find_products, link, walk};
+use super::contents::{FILES, copy, find_products, link};
 use super::{SetupJobFiles, locked};
 
 /// The sibling directory of [`FILES`] that holds spare copies for later jobs.

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::{MAIN_SEPARATOR, Path, PathBuf};
 use std::sync::Arc;
 
@@ -186,9 +186,11 @@ impl EditableProject {
         for name in &self.built {
             if name.split_once('/').is_some_and(|(dir, file)| dir.ends_with(".dist-info") && file == "RECORD") {
                 packed.start_file(name, SimpleFileOptions::default())?;
+                let mut record = csv::Writer::from_writer(&mut packed);
                 for name in self.built.iter().chain(files.keys()) {
-                    writeln!(packed, "\"{}\",,", name.replace('"', "\"\""))?;
+                    record.write_record([name, "", ""])?;
                 }
+                record.flush()?;
             } else {
                 let index = archive.index_for_name(name).ok_or(io::ErrorKind::InvalidData)?;
                 packed.raw_copy_file(archive.by_index_raw(index)?)?;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use mutirao_wire::batch::digest;
-use mutirao_wire::text::to_utf8;
+use mutirao_wire::text::try_to_utf8;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -158,7 +158,7 @@ pub(crate) fn read_text(path: &Path) -> io::Result<String> {
     if fs::File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
         return Err(io::Error::other(format!("the file is larger than {} MiB", MAX_FILE_BYTES >> 20)));
     }
-    Ok(String::from_utf8_lossy(&to_utf8(bytes)).replace("\r\n", "\n"))
+    Ok(String::from_utf8_lossy(&try_to_utf8(&bytes)?).replace("\r\n", "\n"))
 }
 
 /// Fills in each `${NAME}` that is set, as conda and pip do.

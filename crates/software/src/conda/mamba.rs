@@ -12,6 +12,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use walkdir::{DirEntry, WalkDir};
 
 use super::environment_file::{EXPLICIT, EnvironmentFile, expand_variables, read_text};
 use super::solved_list::{Package, in_install_order, min_glibc};
@@ -335,16 +336,14 @@ pub(crate) fn sha256(path: &Path) -> io::Result<String> {
 }
 
 /// The archives below these directories, by their names. The layout of a cache depends on the version of micromamba.
-fn archives_in(mut dirs: Vec<PathBuf>) -> HashMap<String, Vec<PathBuf>> {
+fn archives_in(dirs: Vec<PathBuf>) -> HashMap<String, Vec<PathBuf>> {
     let mut found = HashMap::<_, Vec<_>>::new();
-    while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+    let is_unpacked = |entry: &DirEntry| entry.path().join("info").join("index.json").exists();
+    for dir in dirs.into_iter().rev() {
+        for entry in WalkDir::new(dir).min_depth(1).into_iter().filter_entry(|entry| !is_unpacked(entry)).flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
-            if is_dir && !entry.path().join("info").join("index.json").exists() {
-                dirs.push(entry.path());
-            } else if archive_stem(&name).is_some() {
-                found.entry(name).or_default().push(entry.path());
+            if !entry.file_type().is_dir() && archive_stem(&name).is_some() {
+                found.entry(name).or_default().push(entry.into_path());
             }
         }
     }

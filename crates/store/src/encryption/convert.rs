@@ -227,7 +227,15 @@ fn check_convertible(dir: &Path) -> io::Result<u64> {
 
 fn size(path: &Path) -> io::Result<u64> {
     let metadata = fs::symlink_metadata(path)?;
-    if metadata.is_dir() { fs::read_dir(path)?.map(|entry| size(&entry?.path())).sum() } else { Ok(metadata.len()) }
+    if !metadata.is_dir() {
+        return Ok(metadata.len());
+    }
+    let mut bytes = 0;
+    mutirao_os::walk(path, |_, found| {
+        bytes += if found.is_dir() { 0 } else { found.len() };
+        Ok(true)
+    })?;
+    Ok(bytes)
 }
 
 #[cfg(test)]

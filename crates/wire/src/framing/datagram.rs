@@ -250,7 +250,7 @@ mod tests {
                 b"{'TYPE': 'DISCOVERY', 'WORKER_UUID': 'W'}".to_vec(),
                 "DISCOVERY from 192.0.2.7:5000: strings are in single quotes",
             ),
-            (utf16, "FIND_MASTER from 192.0.2.7:5000: this is UTF-16"),
+            (utf16, "FIND_MASTER from 192.0.2.7:5000: this has a NUL byte, as UTF-16 does"),
         ] {
             let Err(Undecodable::Bad(warning)) = decode_datagram(&bytes, from()) else { panic!("{cause}") };
             assert!(warning.starts_with(cause), "{warning}");

@@ -124,8 +124,10 @@ fn the_collector_names_wrong_counters_and_appends_to_its_files() {
     }
     assert_eq!(fs::read_to_string(site.path("out/reports.jsonl")).unwrap(), format!("{report}\n{report}\n"));
     let table = fs::read_to_string(site.path("out/reports.csv")).unwrap();
-    let rows: Vec<Vec<&str>> = table.lines().map(|line| line.split(';').collect()).collect();
-    assert_eq!((rows.len(), rows[0].len(), rows[0][3], rows[2][3]), (3, rows[2].len(), "node_label", "'=a_b"));
+    let mut reader = csv::ReaderBuilder::new().delimiter(b';').has_headers(false).from_reader(table.as_bytes());
+    // The reader refuses rows of different lengths.
+    let rows = Vec::from_iter(reader.records().map(Result::unwrap));
+    assert_eq!((rows.len(), &rows[0][3], &rows[2][3]), (3, "node_label", "'=a;b"));
 }
 
 #[test]

@@ -14,6 +14,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
+use data_encoding::HEXLOWER;
 use memchr::memmem;
 use ring::digest::{SHA256, digest};
 use rustix::fs::OFlags;
@@ -63,7 +64,7 @@ fn read_if_packaged(real: &Path) -> Option<Vec<u8>> {
         return None;
     }
     let bytes = fs::read(real).ok()?;
-    let sha256 = Vec::from_iter(digest(&SHA256, &bytes).as_ref().iter().map(|byte| format!("{byte:02x}"))).concat();
+    let sha256 = HEXLOWER.encode(digest(&SHA256, &bytes).as_ref());
     let is_packaged = *locked(&DIGEST_CACHE).entry(sha256).or_insert_with_key(|sha256| {
         bytes.is_empty() || dpkg_has("/var/lib/dpkg".as_ref(), real, &bytes) || rpm_has(real, sha256)
     });
