@@ -288,7 +288,6 @@ class Executor(concurrent.futures.Executor):
         self._withholds_files = not (local or inherit_env or self._calls.is_local or project and not neighbours)
         weakref.finalize(self, self._calls.close).atexit = False
         try:
-            self._calls.bridge.require_options(self._job)
             self._calls.set_limit(max_workers)
             merged = None
             may_leave_lab = bool(neighbours) and not inherit_env and not self._calls.is_local
@@ -303,7 +302,7 @@ class Executor(concurrent.futures.Executor):
             self._lifetime = self._choose_lifetime(idle_worker_timeout, initializer is not None)
             wheels = self._choose_wheels(listed(packages), None if requirements is None else Path(requirements))
             self._job["NEEDS"] = [*listed(needs), *self._calls.python_needs, "mutirao-setup"]
-            options, self._more_params = _checkpoints.options_for(self._calls.bridge, checkpoint, stop_within)
+            options, self._more_params = _checkpoints.options_for(checkpoint, stop_within)
             self._job.update(options)
             self._calls.timeout = timeout
             if merged:

@@ -113,9 +113,7 @@ class Lab:
         if gpus := stated_gpus(job):
             request["NEEDS"].append(f"gpu={gpus}")
         sharing = {"GPU_MEMORY": stated_gpu_memory(job), "PREEMPTIBLE": is_preemptible(job)}
-        if any(sharing.values()):
-            self.bridge.require("PREEMPTION", f"the GPU memory or preemption of rule {job.rule.name}")
-            request.update({name: value for name, value in sharing.items() if value})
+        request.update({name: value for name, value in sharing.items() if value})
         if step.seconds:
             request["TIMEOUT_MS"] = step.seconds * 1000 + (_SETUP_MS if step.environment else 0)
         self._add_variables(request, frozenset(step.private_variables))

@@ -11,7 +11,6 @@ from pathlib import Path
 import joblib
 import mutirao
 import pytest
-from mutirao._cluster import _bridge
 from nodes import PATIENCE, until
 
 
@@ -120,12 +119,7 @@ def test_a_stored_result_outlives_the_new_options(lab, tmp_path, monkeypatch):
     assert results[0] == results[1]
 
 
-def test_options_that_cannot_work_are_refused(cluster, monkeypatch):
+def test_options_that_cannot_work_are_refused(cluster):
     for wrong in 0, 10, 0.5, True, "10", "much":
         with pytest.raises(ValueError, match="gpu_memory is"):
             mutirao.Executor(gpu_memory=wrong)
-    require = _bridge.Bridge.require
-    monkeypatch.setattr(_bridge.Bridge, "require", lambda bridge, _, options: require(bridge, "LATER", options))
-    for options in {"gpu_memory": "1G"}, {"preemptible": True}:
-        with pytest.raises(mutirao.ClusterError, match="master is too old for gpu_memory= and preemptible="):
-            mutirao.Executor(**options)

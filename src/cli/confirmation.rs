@@ -82,7 +82,7 @@ pub(super) fn for_cancelling<'a>(
 
 /// Confirms removing a batch, if other users have jobs in it.
 pub(super) fn for_removing(summary: &BatchSummary, name: &BatchName) -> CliResult<()> {
-    let others = if is_possible() { summary.other_users(name).join(", ") } else { String::new() };
+    let others = if is_possible() { summary.other_users().join(", ") } else { String::new() };
     if others.is_empty() {
         return Ok(());
     }

@@ -148,7 +148,7 @@ impl ToArgs {
 
     /// Connects to the first reachable master, and asks it for the other masters.
     pub(super) fn join(&self) -> Result<Connection, AskError> {
-        self.open().join(None)
+        self.open().join()
     }
 }
 

@@ -13,8 +13,8 @@ use mutirao_wire::node_notes::RegistryNotes;
 use mutirao_wire::text::{counted, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
-    Address, Body, Capability, ElectAnswer, GroupRole, HelloAnswer, LoadAnswer, LoadReport, Message, NodeEntry,
-    NodesAnswer, NodesQuery, Permille, Status,
+    Address, Body, ElectAnswer, GroupRole, HelloAnswer, LoadAnswer, LoadReport, Message, NodeEntry, NodesAnswer,
+    NodesQuery, Permille, Status,
 };
 use serde_json::{Value, json};
 
@@ -96,7 +96,7 @@ impl NodeReport {
 
     fn native(node: &mut Connection, hello: WithLines<HelloAnswer>, rtt: Duration) -> CliResult<NodeReport> {
         let load = question(node, Body::Load, Duration::ZERO)?;
-        // Workers and very old nodes refuse this request.
+        // Workers refuse this request.
         let group = mutirao_client::question::elect(node).ok();
         let mut lines = Vec::new();
         let mut nodes = Vec::new();
@@ -177,8 +177,6 @@ impl NodeReport {
 fn native_text(address: &Address, hello: &HelloAnswer, own: &LoadAnswer, rtt: Duration) -> String {
     let HelloAnswer { presence: who, version, dialects, uptime, heartbeats, .. } = hello;
     let LoadReport { cpu, memory, pending, running, workers, saturated } = own.load;
-    let dialects: Vec<&str> =
-        dialects.iter().map(String::as_str).filter(|it| Capability::flags().all(|flag| flag != *it)).collect();
     let percent = |share: Permille| format!("{:.1} %", share.get() as f64 / 10.0);
     let yes_or_no = |flag| if flag { "yes" } else { "no" };
     let hot = match own.cpu_threshold.get() {

@@ -7,7 +7,6 @@ use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use mutirao_wire::expiry::{CredentialKind, CredentialLifetime};
 use mutirao_wire::gossip::Bits;
-use mutirao_wire::message_text::for_display::UNREADABLE_TOKEN;
 use mutirao_wire::{Iso8601, MAX_QUOTE, ServerId, ServiceName, Token, is_valid_name, quote};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
@@ -206,10 +205,11 @@ fn token_error(error: jsonwebtoken::errors::Error) -> TokenError {
 }
 
 pub(super) fn malformed() -> TokenError {
-    TokenError(format!(
-        "{UNREADABLE_TOKEN} (it is not a JWT with the algorithm HS256 and the claims `role` and `exp`); get one with \
-         `mutirao admin token`"
-    ))
+    TokenError(
+        "the token is incomplete or was not made by mutirao (it is not a JWT with the algorithm HS256 and the claims \
+         `role` and `exp`); get one with `mutirao admin token`"
+            .to_owned(),
+    )
 }
 
 fn date(seconds: u64) -> Iso8601 {

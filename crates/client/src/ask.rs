@@ -101,9 +101,7 @@ impl AskError {
     /// Whether the same request may succeed later. If the connection was lost, it may have been carried out already.
     pub fn retry(&self) -> bool {
         match self {
-            AskError::Connection(
-                ConnectionError::Tls(..) | ConnectionError::Unencrypted(_) | ConnectionError::OlderMaster(..),
-            ) => false,
+            AskError::Connection(ConnectionError::Tls(..) | ConnectionError::Unencrypted(_)) => false,
             AskError::Connection(_) | AskError::Redirected(_) | AskError::Unsure(..) => true,
             AskError::Refused(_, answer) => answer.retry,
             _ => false,
@@ -160,8 +158,7 @@ pub(crate) fn is_denial(code: &ErrorCode) -> bool {
     matches!(code, ErrorCode::Unauthorized | ErrorCode::Forbidden)
 }
 
-/// Translates advice in error messages from protocol terms to command-line terms. Some of these phrases are only sent
-/// by older nodes.
+/// Translates advice in error messages from protocol terms to command-line terms.
 const ADVICE: [(&str, &str); 14] = [
     ("WORKERS and NODES list them", "`mutirao member ls` lists them"),
     ("MEMBERS lists them", "`mutirao member ls` lists them"),
@@ -182,7 +179,7 @@ const ADVICE: [(&str, &str); 14] = [
 /// Formats an error answer as a one-line message that names commands instead of protocol tasks.
 pub fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
     let detail = match answer.code {
-        ErrorCode::UnknownTask => "it runs an older version or another program, which does not know this request",
+        ErrorCode::UnknownTask => "it runs another program, which does not know this request",
         _ if answer.detail.is_empty() => answer.code.as_str(),
         _ => answer.detail.trim_end_matches('.'),
     };
@@ -193,9 +190,6 @@ pub fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
         ErrorCode::Unauthorized if for_display::demands_tls(answer) => &format!(
             "; to use somebody's lab, ask them for an invitation (`{PROGRAM} invite`); with a token, add --tls-ca FILE"
         ),
-        ErrorCode::Unauthorized if for_display::cannot_read_token(answer) => {
-            "; if you joined as a user, that master is older than 0.7.0 and must be upgraded"
-        }
         ErrorCode::Unauthorized if for_display::lacks_secret(answer) => "",
         ErrorCode::Unauthorized => {
             "; give a valid token in --token-file or NODE_TOKEN, or in a lab, join with a new invitation"
@@ -292,9 +286,6 @@ impl RequestChannel for Connection {
     }
 
     fn send(&mut self, message: &Message) -> Result<(), AskError> {
-        if message.body.as_submit().is_some() {
-            self.require(message.body.required_capability())?;
-        }
         Ok(self.send_bytes(&encode_line(message)?)?)
     }
 

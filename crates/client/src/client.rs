@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use mutirao_transport::Certificates;
 use mutirao_wire::files::{RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{
-    Address, Body, Call, CallAnswer, Capability, DEFAULT_CALL, Event, JobAnswer, JobId, JobOptions, JobOutput, JobRef,
-    JobStatus, JobView, JobsQuery, Json, ServiceMethod, Submit, Token, Watch,
+    Address, Body, Call, CallAnswer, DEFAULT_CALL, Event, JobAnswer, JobId, JobOptions, JobOutput, JobRef, JobStatus,
+    JobView, JobsQuery, Json, ServiceMethod, Submit, Token, Watch,
 };
 use serde_json::Value;
 use uuid::Uuid;
@@ -137,20 +137,16 @@ impl Client {
         self.submit_with(job, &JobOptions::default())
     }
 
-    /// Like [`Client::submit_job`], with options such as a batch, resource needs or dependencies. If the master is too
-    /// old for one of them, nothing is sent and the error is [`ConnectionError::OlderMaster`].
-    ///
-    /// [`ConnectionError::OlderMaster`]: crate::connection::ConnectionError::OlderMaster
+    /// Like [`Client::submit_job`], with options such as a batch, resource needs or dependencies.
     pub fn submit_with(&mut self, job: Submit, options: &JobOptions) -> Result<JobView, Error> {
         match self.uploaded_to.as_ref().filter(|_| options.files.is_some()) {
             Some(master) => self.node.switch_to(master),
             None => _ = self.node.allow_failover(),
         }
-        self.requiring(Capability::required_by(job.timeout, Some(options)), |client| client.send_job(job, options))
+        self.send_job(job, options)
     }
 
-    /// Uploads files and directories once and records them in `options`, which any number of jobs can then use. Set the
-    /// other options first, so that nothing is sent to a master that is too old for them.
+    /// Uploads files and directories once and records them in `options`, which any number of jobs can then use.
     ///
     /// A relative path appears unchanged in the job's directory; any other path appears under its last component. With
     /// no paths, the jobs get an empty directory for their outputs. Jobs with files are submitted to the master that
@@ -162,18 +158,16 @@ impl Client {
             .map_err(Error::Files)?;
         let content = inputs.digest();
         self.node.allow_failover();
-        let hold = self.requiring(Capability::required_by(None, Some(options)), |client| {
-            client.node.connect()?;
-            if let Some(platform) = inputs.platform(&client.node) {
-                restrict(&mut options.needs, platform);
-            }
-            let hold = match inputs.is_empty() {
-                true => inputs.send(&mut client.node, options).map(|()| None),
-                false => SharedInputs::begin(inputs, &Uuid::new_v4().to_string(), &mut client.node, options)
-                    .map(|(_, hold)| Some(hold)),
-            };
-            hold.map_err(Error::Files)
-        })?;
+        self.node.connect()?;
+        if let Some(platform) = inputs.platform(&self.node) {
+            restrict(&mut options.needs, platform);
+        }
+        let hold = match inputs.is_empty() {
+            true => inputs.send(&mut self.node, options).map(|()| None),
+            false => SharedInputs::begin(inputs, &Uuid::new_v4().to_string(), &mut self.node, options)
+                .map(|(_, hold)| Some(hold)),
+        };
+        let hold = hold.map_err(Error::Files)?;
         self.uploaded_to = Some(self.node.address().clone());
         if self.uploads.len() >= MAX_UPLOADS {
             self.uploads.clear();
@@ -193,17 +187,6 @@ impl Client {
         saved.make_dir(dir.as_ref()).map_err(Error::Files)?;
         outputs.save_all(dir.as_ref(), &Default::default(), &[], &saved).map_err(Error::Files)?;
         Ok(job)
-    }
-
-    /// Runs `requests` only on masters that have the `required` capability. The restriction is lifted afterwards.
-    pub(super) fn requiring<T>(
-        &mut self,
-        required: Option<Capability>,
-        requests: impl FnOnce(&mut Client) -> Result<T, Error>,
-    ) -> Result<T, Error> {
-        let outcome = self.node.require(required).map_err(Error::from).and_then(|()| requests(self));
-        self.node.required = None;
-        outcome
     }
 
     fn send_job(&mut self, mut job: Submit, options: &JobOptions) -> Result<JobView, Error> {
@@ -302,9 +285,8 @@ impl Client {
         // own.
         self.node.disconnect();
         let request = request.to_string();
-        let required = mutirao_wire::decode(request.as_bytes()).ok().and_then(|it| it.body.required_capability());
         self.node.allow_failover();
-        let line = self.requiring(required, |client| Ok(client.node.ask(&request)?))?;
+        let line = self.node.ask(&request)?;
         let reply = ask::check_reply(self.node.address(), ask::decode(self.node.address(), line)?)?;
         Ok(Json::new(reply.line.as_str()).unwrap_or_else(Json::null).value())
     }

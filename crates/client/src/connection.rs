@@ -18,7 +18,7 @@ use mutirao_transport::account::ListenerAccount;
 use mutirao_transport::blocking::{BlockingStream, MIN_TIMEOUT, is_timeout};
 use mutirao_transport::exposure::ExposedToken;
 use mutirao_wire as wire;
-use mutirao_wire::{Address, Body, Capability, ErrorAnswer, ErrorCode, Host};
+use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Host};
 use serde::de::IgnoredAny;
 use socket2::{SockRef, TcpKeepalive};
 
@@ -122,11 +122,6 @@ pub enum ConnectionError {
     /// [`Client::insecure`](crate::Client::insecure).
     #[error("{}", ExposedToken(.0.clone()))]
     Unencrypted(Address),
-    /// The master is too old for this option of the job. The job was not sent.
-    #[error(
-        "the master at {0} has an older version, which does not know {1}, so the job was not sent; upgrade that master, or name a newer one"
-    )]
-    OlderMaster(Address, &'static str),
 }
 
 impl From<ExposedToken> for ConnectionError {
@@ -170,8 +165,6 @@ pub struct Connection {
     may_fail_over: bool,
     /// Whether the peer has only a replica of the job that was last looked up.
     pub(super) is_at_replica: bool,
-    /// What the peer must be capable of. See [`Connection::require`].
-    pub(super) required: Option<Capability>,
     link: Option<OpenStream>,
 }
 
@@ -183,8 +176,6 @@ struct OpenStream {
     start: usize,
     answers: u64,
     opened: Instant,
-    /// The dialects and capability flags that the peer announced. Empty unless it was greeted.
-    announced: Vec<String>,
     /// Whether the answer to a probe is still to come.
     is_probe_pending: bool,
     closed_mid_line: bool,
@@ -206,7 +197,6 @@ impl Connection {
             resets_on_close: false,
             reports_waits: false,
             credentials: Credentials::default(),
-            required: None,
             link: None,
         }
     }
@@ -232,10 +222,10 @@ impl Connection {
         Connection { masters: masters.clone(), ..self }
     }
 
-    /// Creates a second connection to the same peer, with the same credentials, masters and required capability. It
-    /// reports no waits, and does not connect yet.
+    /// Creates a second connection to the same peer, with the same credentials and masters. It reports no waits, and
+    /// does not connect yet.
     pub fn duplicate(&self) -> Connection {
-        let new = Connection { required: self.required, ..Connection::new(self.address.clone(), self.timeout) };
+        let new = Connection::new(self.address.clone(), self.timeout);
         new.with_credentials(self.credentials.clone()).with_masters(&self.masters)
     }
 
@@ -491,7 +481,6 @@ impl Connection {
             start: 0,
             answers: 0,
             opened: Instant::now(),
-            announced: Vec::new(),
             is_probe_pending: false,
             closed_mid_line: false,
             stalled_since: None,

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use mutirao_transport::account;
 use mutirao_transport::blocking::BlockingStream;
 use mutirao_wire::{
-    Address, AddressError, Body, Capability, HelloAnswer, JobRef, NodeEntry, NodesAnswer, NodesQuery, Presence, Role,
-    ServerId, Status,
+    Address, AddressError, Body, HelloAnswer, JobRef, NodeEntry, NodesAnswer, NodesQuery, Presence, Role, ServerId,
+    Status,
 };
 
 use super::ask::AskError;
@@ -282,10 +282,8 @@ impl KnownMasters {
 }
 
 impl Connection {
-    /// Connects to the first reachable master, and discovers the others through it. The master must have the
-    /// `required` capability.
-    pub fn join(mut self, required: Option<Capability>) -> Result<Connection, AskError> {
-        self.require(required)?;
+    /// Connects to the first reachable master, and discovers the others through it.
+    pub fn join(mut self) -> Result<Connection, AskError> {
         self.connect()?;
         self.disconnect();
         self.refresh_masters();
@@ -352,7 +350,6 @@ impl Connection {
 
     pub(crate) fn short_timeout_to(&self, address: &Address) -> Connection {
         let mut connection = self.pinned_to(address);
-        connection.required = None;
         connection.timeout = self.timeout.min(DISCOVERY_TIMEOUT);
         connection
     }

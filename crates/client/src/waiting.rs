@@ -44,8 +44,7 @@ pub fn check_no_worker(channel: &mut dyn RequestChannel, job: &JobId) -> Option<
 pub fn record_of(channel: &mut dyn RequestChannel, job: &JobId, mut query: RecordsQuery) -> Option<JobRecord> {
     query.job_id = Some(job.clone());
     let (_, page) = question::<RecordsAnswer>(channel, Body::Records(Box::new(query)), Duration::ZERO).ok()?;
-    // An older master ignores `JOB_ID`.
-    page.jobs.into_iter().find(|record| record.view.job_id == *job)
+    page.jobs.into_iter().next()
 }
 
 /// A query for the state of a job, without its output. The node may delay the answer by `wait` until the job ends.

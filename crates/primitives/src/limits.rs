@@ -96,9 +96,6 @@ pub const MAX_WAIT: Duration = Duration::from_secs(24 * 3600);
 /// Maximum time limit of a single job attempt.
 pub const MAX_JOB_TIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The HELLO field with which a node announces support for the job options that version 0.1 ignores.
-pub const NEWER_JOBS: &str = "NEWER_JOBS";
-
 /// Maximum `TIMEOUT_MS` of a call.
 pub const MAX_CALL: Duration = Duration::from_secs(3600);
 

@@ -74,7 +74,6 @@ pub use error::{ErrorAnswer, ErrorCode};
 pub use framing::datagram::{DISCOVERY_PORT, Undecodable, decode_datagram, encode_datagram};
 pub use framing::session::{MAX_WAITING, Session, Turn};
 pub use jobs::after::*;
-pub use jobs::capability::Capability;
 pub use jobs::history::*;
 pub use jobs::job::*;
 pub use jobs::job_options::*;

@@ -24,7 +24,6 @@ from .._errors import ClusterError
 from . import _local
 from ._keywords import with_keywords
 from ._lasting import LastingCluster
-from ._options import CAPABILITIES
 from ._program import APART, program
 
 Fields = dict[str, Any]
@@ -130,21 +129,6 @@ class Bridge:
         answer: Future[Fields] = Future()
         self.send(request, answer.set_result)
         return answer
-
-    def require(self, feature: str, options: str) -> None:
-        """Raises `ClusterError` unless the master's HELLO has this flag. An older one would ignore `options`."""
-        hello = self.ask({"TASK": "HELLO"}).result()
-        if hello.get("ERROR") == "BROKEN":
-            raise ClusterError(hello["DETAIL"])
-        if not hello.get(feature):
-            older = f"the program {program()}" if self.local else "the master"
-            raise ClusterError(f"{older} is too old for {options}; upgrade it. Nothing was submitted")
-
-    def require_options(self, job: Fields) -> None:
-        """Raises `ClusterError` if the master would ignore one of these members of a SUBMIT."""
-        for feature, keywords in CAPABILITIES.items():
-            if keywords.keys() & job.keys():
-                self.require(feature, " and ".join(f"{keyword}=" for keyword in keywords.values()))
 
     def workers(self) -> list[Fields]:
         """Those of the master. It is empty if the token may not list them."""

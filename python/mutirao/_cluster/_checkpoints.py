@@ -30,12 +30,11 @@ def paths_of(checkpoint: list[str]) -> list[str]:
     return [PurePath(text).as_posix() for text in checkpoint]
 
 
-def options_for(bridge: Bridge, paths: list[str], stop_within: float | None) -> tuple[Fields, Fields]:
-    """The further members of a SUBMIT and of its `PARAMS`. Raises `ClusterError` if the master would ignore them."""
+def options_for(paths: list[str], stop_within: float | None) -> tuple[Fields, Fields]:
+    """The further members of a SUBMIT and of its `PARAMS`."""
     first, *others = [WORK + path for path in paths] or [""]
     members = {"CHECKPOINT": first, "STOP_WITHIN_MS": stop_within and round(stop_within * 1000)}
     options = {name: value for name, value in members.items() if value}
-    bridge.require_options(options)
     return options, {"checkpoints": others} if others else {}
 
 

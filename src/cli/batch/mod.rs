@@ -254,7 +254,7 @@ pub(crate) fn run(command: BatchCommand) -> CliResult {
 
 /// Cancels a batch that was given to `node job cancel`, unless other users have jobs in it.
 pub(super) fn cancel_if_own(name: ServiceName, request: &RequestArgs) -> CliResult {
-    if !BatchSummary::fetch(&request.to.join()?, Some(&name))?.other_users(&name).is_empty() {
+    if !BatchSummary::fetch(&request.to.join()?, Some(&name))?.other_users().is_empty() {
         let hint = format!("to cancel it anyway: {PROGRAM} batch cancel {name}");
         return Err(CommandError::from(format!("`{name}` is a batch with other users' jobs")).with_hint(hint));
     }

@@ -9,7 +9,7 @@ use mutirao_client::engine::{BatchPlan, JobDraft};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::project::ProjectSpec;
 use mutirao_wire::setup::SetupSpec;
-use mutirao_wire::{BatchName, Capability, JobOptions, MAX_JSON_BYTES, Submit};
+use mutirao_wire::{BatchName, JobOptions, MAX_JSON_BYTES, Submit};
 use uuid::Uuid;
 
 use super::EachArgs;
@@ -34,9 +34,8 @@ impl<'a> JobTemplate<'a> {
         Ok(JobTemplate { args, dir, paths, options: plan.options.clone(), written_twice: WrittenTwice::default() })
     }
 
-    /// Checks the first input for errors that every job would have. If the jobs use an option that older masters lack,
-    /// records it in the plan so that the master's support can be checked.
-    pub(super) fn check_first(&mut self, input: &EachInput, plan: &mut BatchPlan) -> CliResult<Submit> {
+    /// Checks the first input for errors that every job would have.
+    pub(super) fn check_first(&mut self, input: &EachInput) -> CliResult<Submit> {
         let input_error = |what: String| unsent(format!("input {}: {what}", input.number));
         let mut submit = self.submit(input).map_err(input_error)?;
         let mut options = self.options.clone();
@@ -49,7 +48,6 @@ impl<'a> JobTemplate<'a> {
         let datasets = self.paths.datasets_of(input).map_err(unsent)?;
         let command = CommandOptions { datasets: Some(&datasets), ..CommandOptions::default() };
         command.apply(&mut submit, &mut options).map_err(unsent)?;
-        plan.required = Capability::required_by(submit.timeout, Some(&options));
         Ok(submit)
     }
 

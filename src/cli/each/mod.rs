@@ -163,7 +163,7 @@ pub(crate) fn run(mut args: EachArgs) -> CliResult {
         let jobs = inputs.ahead.into_iter().chain(inputs.rest).map(|input| template.job(input?));
         return preview(plan, jobs.map(|job| Ok(job.map_err(unsent)?.0)), args.request.json);
     }
-    let first_job = template.check_first(&first, &mut plan)?;
+    let first_job = template.check_first(&first)?;
     let mut inputs = InputStream::start(first, inputs)?;
     if resume::examine_finished_jobs(&mut template, &mut inputs)? {
         args.share_inputs(&mut plan, &mut template.paths)?;

@@ -10,7 +10,6 @@ use std::{io, thread};
 use crossbeam_channel::{Receiver, bounded};
 use mutirao_batch::inputs::{EachInput, Shell};
 use mutirao_cli_support::CliResult;
-use mutirao_client::batches::supports_batch;
 use mutirao_client::engine::{BatchPlan, Error};
 use mutirao_client::files::merge::OutputMerge;
 use mutirao_files::scan::PathPatterns;
@@ -96,7 +95,7 @@ pub(super) fn resume(
     }
     plan.is_private = dir.is_none();
     let by_position = legacy_run_key(plan, first);
-    if plan.has_record(by_position.as_bytes()) || !supports_batch(&mut args.request.to.join()?) {
+    if plan.has_record(by_position.as_bytes()) {
         plan.resume_by_position(by_position.as_bytes());
         return Ok(());
     }
@@ -165,7 +164,7 @@ fn run_key(
     format_stable("each (%, %, %, %, %, %)", &[&inputs.command, &shell, dir, &job, &files, content]).0
 }
 
-/// The run key used by earlier releases, whose masters and records identify inputs only by position.
+/// The run key of stored records that identify inputs only by position.
 fn legacy_run_key(plan: &mut BatchPlan, first: &Submit) -> String {
     let Submit { params, priority, delay, timeout, attempts, .. } = first;
     let JobOptions { batch, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, .. } = &plan.options;

@@ -35,7 +35,7 @@ use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::text::counted;
 use mutirao_wire::text::{TextDecoder, printable};
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Capability, JobOptions, MAX_AFTER, MAX_SERVICES, Needs, ServiceName};
+use mutirao_wire::{JobOptions, MAX_AFTER, MAX_SERVICES, Needs, ServiceName};
 use tempfile::SpooledTempFile;
 
 use super::SubmitArgs;
@@ -115,7 +115,6 @@ impl JobFileStats {
         let copy = JobDraft::new(submit.clone(), options.clone());
         EncodedJob::new(&plan.record.run, position.to_string(), copy, ()).map_err(|error| error.to_string())?;
         self.total += 1;
-        plan.required = plan.required.max(Capability::required_by(submit.timeout, Some(&options)));
         if plan.batches.len() < MAX_AFTER {
             plan.batches.extend(options.batch.filter(|batch| !plan.batches.contains(batch)));
         }

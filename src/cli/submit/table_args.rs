@@ -133,15 +133,14 @@ fn parse_dependency(text: &str) -> Result<ServiceName, InvalidInput> {
 mod tests {
     use std::collections::BTreeMap;
 
-    use mutirao_wire::Capability;
     use mutirao_wire::option_table::IdentityPart;
 
     use super::*;
 
     const PYTHON_HEADER: &str = r#""""The job options that `Executor` has a keyword for. Do not edit: this is generated from `option_table.rs`.
 
-`SWITCHES` and `WITH_VALUE` map their flags to their keywords. `CAPABILITIES` maps a flag of HELLO to the keys that
-require it, with their keywords. `APPENDED` has the keys that enter a call's identity if they are given.
+`SWITCHES` and `WITH_VALUE` map their flags to their keywords. `APPENDED` has the keys that enter a call's identity if
+they are given.
 """
 
 # ruff: noqa: E501
@@ -152,20 +151,15 @@ require it, with their keywords. `APPENDED` has the keys that enter a call's ide
     fn the_python_module_is_current_like_the_commands_page() {
         let mut switches = BTreeMap::new();
         let mut with_value = BTreeMap::new();
-        let mut capabilities = BTreeMap::<_, BTreeMap<_, _>>::new();
         let mut appended = Vec::<&str>::new();
-        for JobOption { key, flag, keyword, kind, capability, identity, .. } in JOB_OPTIONS {
+        for JobOption { key, flag, keyword, kind, identity, .. } in JOB_OPTIONS {
             let Some(keyword) = keyword else { continue };
             let keywords = if matches!(kind, OptionKind::Switch(_)) { &mut switches } else { &mut with_value };
             keywords.insert(flag, keyword);
-            // The bridge connects to no master that lacks the earliest flag.
-            if let Some((capability, _)) = capability.filter(|(capability, _)| *capability > Capability::Resources) {
-                capabilities.entry(capability.flag_and_options().0).or_default().insert(key, keyword);
-            }
             appended.extend((*identity == IdentityPart::Appended).then_some(*key));
         }
         let module = format!(
-            "{PYTHON_HEADER}SWITCHES = {switches:?}\nWITH_VALUE = {with_value:?}\nCAPABILITIES = {capabilities:?}\n\
+            "{PYTHON_HEADER}SWITCHES = {switches:?}\nWITH_VALUE = {with_value:?}\n\
              APPENDED: list[str] = {appended:?}\n"
         );
         crate::cli::commands_page::compare("python/mutirao/_cluster/_options.py", &module);

@@ -14,20 +14,12 @@ impl BatchSummary {
     }
 
     /// Applies a change on every master that knows the batch. Returns a warning for each kind of job that could not
-    /// follow it. Nothing is changed if a master with jobs of the batch would ignore the change.
+    /// follow it.
     pub fn control(&self, name: &BatchName, change: ControlChange) -> Result<Vec<String>, AskError> {
-        if let Some(older) = self.holders().find(|answer| !answer.supports_control) {
-            let detail = format!(
-                "nothing was changed: batch `{name}` has jobs at {}, which runs an earlier release that cannot pause \
-                 or change a batch; upgrade that master to 0.7.0 or later",
-                older.address
-            );
-            return Err(self.refusal(ErrorCode::WrongState, detail));
-        }
         let request = Body::BatchChange(Box::new(BatchChange::Set { name: name.clone(), change }));
-        let masters = Vec::from_iter(self.answers.iter().filter(|it| it.supports_control && !it.batches.is_empty()));
+        let masters = Vec::from_iter(self.answers.iter().filter(|it| !it.batches.is_empty()));
         if masters.is_empty() {
-            let detail = format!("nothing was changed: no master of release 0.7.0 or later knows batch `{name}`");
+            let detail = format!("nothing was changed: no master knows batch `{name}`");
             return Err(self.refusal(ErrorCode::NotFound, detail));
         }
         let mut not_raised = 0;
@@ -44,7 +36,7 @@ impl BatchSummary {
         if not_raised > 0 {
             warnings.push(format!(
                 "{not_raised} of the running jobs cannot get the new time limit now, because their worker or lender is \
-                 disconnected or needs an upgrade. The master enforces a shorter limit; with a longer one, they start \
+                 disconnected. The master enforces a shorter limit; with a longer one, they start \
                  again if they reach the old limit"
             ));
         }

@@ -13,10 +13,10 @@ mod warnings;
 pub(crate) use comparison::{BatchComparison, JobIdentity};
 pub use comparison::{KeepPolicy, UpdateReport};
 use mutirao_wire::batch::{BatchChange, BatchQuery, sort_by_position};
-use mutirao_wire::{Capability, ErrorCode, JobCounts, JobId, JobOptions, ServiceName, Submit, literal};
+use mutirao_wire::{ErrorCode, JobCounts, JobId, JobOptions, ServiceName, Submit, literal};
 pub use open_marks::OpenBatches;
 pub use owners::current_user;
-pub use summary::{BatchSummary, MasterBatches, jobs_of, supports_batch};
+pub use summary::{BatchSummary, MasterBatches, jobs_of};
 pub(crate) use update::{BatchUpdate, discard_displaced};
 pub(crate) use warnings::UpdateWarnings;
 
@@ -72,13 +72,12 @@ impl Client {
         jobs: impl IntoIterator<Item = (Submit, JobOptions)>,
     ) -> Result<(Vec<JobId>, UpdateReport), Error> {
         let common_options = literal!(JobOptions { batch: Some(name.clone()), ..JobOptions::default() });
-        let mut plan = BatchPlan::new(
+        let plan = BatchPlan::new(
             self.node.duplicate(),
             common_options,
             BatchMode::Update(KeepPolicy::UnlessFailed),
             |event| log::debug!("{event}"),
         );
-        plan.required = Some(Capability::BatchRecords);
         let run = plan.start().map_err(engine::Error::into_public)?;
         self.node.switch_to(run.master());
         let uploads = self.uploads.clone();

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use mutirao_wire::batch::OpenMark;
 use mutirao_wire::{BatchName, MAX_DELAY, OPEN_PREFIX, literal};
 
-use super::supports_batch;
 use crate::connection::Connection;
 use crate::masters::OUTAGE_TIMEOUT;
 use crate::{Client, Error};
@@ -40,23 +39,10 @@ impl OpenBatches {
         let jobs = jobs.map(|count| count as u64);
         let mut marks = PublishedMarks { client: Client::from_connection(master.duplicate()), keys: Vec::new(), jobs };
         for batch in batches {
-            // An older master supports only one open mark per batch, not one per submission, and may refuse to store
-            // even that.
-            let is_newer = supports_batch(&mut marks.client.node);
-            let key = if is_newer && !run.is_empty() {
-                format!("{OPEN_PREFIX}{batch}:{run}")
-            } else {
-                format!("{OPEN_PREFIX}{batch}")
-            };
-            match marks.client.publish_for(
-                &key,
-                literal!(OpenMark { jobs, ..OpenMark::default() }).to_value(),
-                MAX_DELAY,
-            ) {
-                Ok(_) => marks.keys.push(key),
-                Err(error) if is_newer => return Err(error),
-                Err(_) => break,
-            }
+            let key =
+                if run.is_empty() { format!("{OPEN_PREFIX}{batch}") } else { format!("{OPEN_PREFIX}{batch}:{run}") };
+            marks.client.publish_for(&key, literal!(OpenMark { jobs, ..OpenMark::default() }).to_value(), MAX_DELAY)?;
+            marks.keys.push(key);
         }
         Ok(OpenBatches(Arc::new(Mutex::new(Some(marks)))))
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mutirao_conventions::batch_names::{full_name, full_name_required, named_owner};
 use mutirao_wire::text::printable;
-use mutirao_wire::{AuthAnswer, BatchName, BatchView, Body, ErrorCode, RecordsAnswer, RecordsQuery, literal};
+use mutirao_wire::{AuthAnswer, BatchName, BatchView, Body};
 
 use super::BatchSummary;
 use crate::ask::AskError;
@@ -46,34 +46,22 @@ impl BatchSummary {
     }
 
     /// The current user, and all users who have jobs in the batch.
-    fn users(&self, name: &BatchName) -> (Option<String>, Vec<String>) {
-        let mut all = BTreeSet::from_iter(
-            self.all_views().flat_map(|batch| batch.owners.iter().chain(&batch.contributors)).cloned(),
-        );
-        let mut user = None;
-        for holder in self.holders() {
-            let mut connection = self.connection.pinned_to(&holder.address);
-            user = user.or_else(|| current_user(&mut connection));
-            // An older master reports owners only per job, not per batch.
-            if user.is_some() && holder.batches.iter().all(|batch| batch.owners.is_empty()) {
-                let query = literal!(RecordsQuery { batch: Some(name.clone()), ..RecordsQuery::default() });
-                let page = question::<RecordsAnswer>(&mut connection, Body::Records(Box::new(query)), Duration::ZERO);
-                all.extend(page.into_iter().flat_map(|(_, page)| page.jobs).filter_map(|job| job.options.owner));
-            }
-        }
-        (user, Vec::from_iter(all))
+    fn users(&self) -> (Option<String>, Vec<String>) {
+        let all = self.all_views().flat_map(|batch| batch.owners.iter().chain(&batch.contributors)).cloned();
+        let user = self.holders().find_map(|holder| current_user(&mut self.connection.pinned_to(&holder.address)));
+        (user, Vec::from_iter(BTreeSet::from_iter(all)))
     }
 
     /// The users other than the caller who have jobs in the batch.
-    pub fn other_users(&self, name: &BatchName) -> Vec<String> {
-        let (user, mut others) = self.users(name);
+    pub fn other_users(&self) -> Vec<String> {
+        let (user, mut others) = self.users();
         others.retain(|owner| Some(owner) != user.as_ref());
         others
     }
 
     /// Warnings about other users who have jobs in this batch, or a batch of the same name.
     pub fn notes(&self, name: &BatchName) -> Vec<String> {
-        let (user, all) = self.users(name);
+        let (user, all) = self.users();
         let owner_warning = match &all[..] {
             [only] if user.is_some_and(|user| user != *only) && named_owner(&all, name).is_none() => {
                 Some(format!("warning: batch `{name}` belongs to {only}, not to you"))
@@ -87,7 +75,7 @@ impl BatchSummary {
     /// Warnings about other users, before an update. In a lab, fails if the update would affect another user's jobs by
     /// accident.
     pub(crate) fn notes_for_update(&self, name: &BatchName) -> Result<Vec<String>, AskError> {
-        let (user, mut others) = self.users(name);
+        let (user, mut others) = self.users();
         let mut notes = Vec::from_iter(self.same_name_warning(name));
         let is_explicit = named_owner(&others, name).is_some();
         others.retain(|owner| Some(owner) != user.as_ref());
@@ -97,12 +85,6 @@ impl BatchSummary {
         let is_lab = !self.same_named.is_empty() || self.all_views().any(|batch| batch.is_own.is_some());
         let is_owner = |owner: &&String| self.all_views().all(|batch| !batch.contributors.contains(owner));
         if is_lab && let Some(other) = others.iter().find(is_owner) {
-            if !self.all_views().any(|batch| batch.owners.contains(other)) {
-                let why = format!(
-                    "nothing was changed: batch `{name}` has jobs of {other} on a master that runs an earlier release"
-                );
-                return Err(self.refusal(ErrorCode::WrongState, why + "; upgrade that master, or choose another name"));
-            }
             return Err(AskError::Refused(self.connection.address().clone(), full_name_required(other, name)));
         }
         let names = others.join(", ");

@@ -2,8 +2,7 @@
 //! attempts, or whose workers it may use.
 //!
 //! A job's identity has a single digest for all options. To check that nothing else has changed, the new job's digest
-//! is recomputed with the old job's scheduling options, and compared with the old digest. Older masters do not list
-//! scheduling options, so their jobs are replaced instead.
+//! is recomputed with the old job's scheduling options, and compared with the old digest.
 
 use std::collections::BTreeMap;
 
@@ -108,8 +107,8 @@ impl Rescheduling {
     pub(crate) fn note(&self) -> Option<String> {
         (self.not_raised > 0).then(|| {
             format!(
-                "note: {} of the running jobs cannot get the higher limits now, because the worker is disconnected, \
-                 is low on memory or needs an upgrade. They keep running, and start again if they reach an old limit",
+                "note: {} of the running jobs cannot get the higher limits now, because the worker is disconnected \
+                 or low on memory. They keep running, and start again if they reach an old limit",
                 self.not_raised
             )
         })

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use mutirao_sorted::SliceOrder;
 use mutirao_wire::batch::{BatchAnswer, BatchChange, BatchJob, BatchQuery, Gaps, Part};
 use mutirao_wire::{
-    Address, BatchName, BatchView, BatchesAnswer, Body, Capability, ErrorAnswer, ErrorCode, HelloAnswer, JobCounts,
-    JobStatus, NamesQuery, RecordsQuery, ServerId, literal,
+    Address, BatchName, BatchView, BatchesAnswer, Body, ErrorAnswer, ErrorCode, JobCounts, JobStatus, NamesQuery,
+    RecordsQuery, ServerId, literal,
 };
 
 use super::unfinished;
@@ -31,10 +31,6 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct MasterBatches {
     pub address: Address,
     id: ServerId,
-    /// False for an earlier release, which neither supports BATCH nor reports missing jobs.
-    pub supports_batch: bool,
-    /// False for an earlier release, which ignores a batch's pause and limit.
-    pub(super) supports_control: bool,
     pub lines: Vec<String>,
     pub batches: Vec<BatchView>,
 }
@@ -54,8 +50,7 @@ fn has_jobs(batch: &BatchView) -> bool {
     batch.counts != JobCounts::default()
 }
 
-/// Asks a master whether outputs of a batch in `pages` are missing from its file store. Returns false for an older
-/// master, which cannot check this and is recognised by the absence of the `OUTDATED` field.
+/// Asks a master whether outputs of a batch in `pages` are missing from its file store.
 fn has_lost_outputs(connection: &mut Connection, pages: &[BatchesAnswer]) -> bool {
     let mut batches = pages.iter().flat_map(|page| &page.batches);
     let Some(batch) = batches.find(|batch| batch.is_outdated.is_some() && batch.counts.ok > 0) else { return false };
@@ -79,12 +74,8 @@ impl BatchSummary {
                 answer.batches.iter().any(|batch| batch.gaps.elsewhere.iter().any(fits))
             };
             // Wait only if this master has jobs of its own in the batch, and not just replicas of another master's.
-            let has_part =
-                own.supports_batch && own.batches.iter().any(has_jobs) && !lists(own, &|part| part.is_copied);
-            has_part
-                && others
-                    .iter()
-                    .any(|other| other.supports_batch && !lists(other, &|part| part.master == own.id.short()))
+            let has_part = own.batches.iter().any(has_jobs) && !lists(own, &|part| part.is_copied);
+            has_part && others.iter().any(|other| !lists(other, &|part| part.master == own.id.short()))
         };
         while master.masters().has_multiple()
             && Instant::now() < until
@@ -104,17 +95,8 @@ impl BatchSummary {
             }
             let (lines, pages) = listing;
             let batches = pages.into_iter().flat_map(|page| page.batches).collect();
-            let supports_batch = Capability::BatchRecords.is_in(&hello.dialects);
-            let supports_control = Capability::BatchControl.is_in(&hello.dialects);
             let address = other.address().clone();
-            Ok(MasterBatches {
-                address,
-                id: hello.presence.server_id.clone(),
-                supports_batch,
-                supports_control,
-                lines,
-                batches,
-            })
+            Ok(MasterBatches { address, id: hello.presence.server_id.clone(), lines, batches })
         })?;
         let answers = found.into_iter().map(|master| master.answer).collect();
         let connection = connection.duplicate();
@@ -161,7 +143,7 @@ impl BatchSummary {
                 };
             }
             let is_complete = batch.gaps == Gaps::default() && unfinished(&batch.counts) == 0;
-            batch.is_complete = holders.iter().all(|holder| holder.supports_batch).then_some(is_complete);
+            batch.is_complete = Some(is_complete);
             batches.push(batch);
         }
         Ok(batches)
@@ -198,7 +180,7 @@ impl BatchSummary {
         merged.gaps.is_mixed = views.iter().any(|(_, view)| view.gaps.is_mixed && !defers(view));
         // Use the shortest list of unfinished submissions (`open`). When a submission finishes, the other masters take
         // a moment to learn of it, so longer lists may be stale.
-        let marks = holders.iter().filter(|(answer, _)| answer.supports_batch).map(|(_, view)| &view.gaps.open);
+        let marks = holders.iter().map(|(_, view)| &view.gaps.open);
         if let Some(open) = marks.min_by_key(|open| open.len()) {
             merged.gaps.open.clone_from(open);
         }
@@ -230,17 +212,11 @@ impl BatchSummary {
         AskError::Refused(self.connection.address().clone(), ErrorAnswer::new("BATCH", code, detail))
     }
 
-    /// Fails unless every master that has accepted jobs of the batch is reachable and supports removing them.
+    /// Fails unless every master that has accepted jobs of the batch is reachable.
     pub fn check_changeable(&self, name: &BatchName) -> Result<(), AskError> {
         let mut gaps = Gaps::default();
         gaps.elsewhere = self.unavailable_parts(self.answers.iter().flat_map(|answer| &answer.batches));
-        let older = self.holders().find(|answer| !answer.supports_batch).map(|MasterBatches { address, .. }| {
-            format!(
-                "batch `{name}` has jobs at {address}, which runs an earlier release that cannot remove them; \
-                 upgrade that master"
-            )
-        });
-        let why = older.or_else(|| gaps.describe(name.as_str()).pop());
+        let why = gaps.describe(name.as_str()).pop();
         why.map_or(Ok(()), |why| Err(self.refusal(ErrorCode::WrongState, format!("nothing was changed: {why}"))))
     }
 
@@ -297,10 +273,4 @@ impl BatchSummary {
         }
         Ok(())
     }
-}
-
-/// Whether the connected master responds and supports the BATCH request.
-pub fn supports_batch(connection: &mut Connection) -> bool {
-    let hello = question::<HelloAnswer>(connection, Body::Hello, Duration::ZERO);
-    hello.is_ok_and(|(_, hello)| Capability::BatchRecords.is_in(&hello.dialects))
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use mutirao_wire::batch::{BatchChange, BatchQuery, UndoOptions};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::{After, BatchName, Body, ErrorCode, JobId};
+use mutirao_wire::{After, BatchName, ErrorCode, JobId};
 
 use super::{BatchComparison, BatchSummary, KeepPolicy, OpenBatches, UpdateReport, UpdateWarnings};
 use crate::Error;
@@ -50,7 +50,7 @@ impl BatchUpdate {
         show: EventHandler,
     ) -> Result<BatchUpdate, Error> {
         let summary = BatchSummary::fetch_own(master, name)?;
-        if run.is_none() || summary.holders().any(|holder| !holder.supports_batch) {
+        if run.is_none() {
             summary.check_changeable(name)?;
         }
         let query = BatchQuery { key_prefix: run.map(str::to_owned), ..BatchQuery::first_page(name) };
@@ -89,26 +89,11 @@ impl BatchUpdate {
     /// Fetches the batch's existing jobs, and starts a comparison with them. Returns true if, for some jobs, it cannot
     /// be decided whether to keep them until their dependencies have finished.
     pub(crate) fn compare(&mut self, keep: KeepPolicy) -> Result<bool, Error> {
-        self.displaces = keep != KeepPolicy::Nothing && self.query.key_prefix.is_none() && self.can_displace()?;
+        self.displaces = keep != KeepPolicy::Nothing && self.query.key_prefix.is_none();
         let jobs = self.summary.jobs(&BatchQuery { with_displaced: self.displaces, ..self.query.clone() })?;
         let is_undecided = keep != KeepPolicy::Nothing && jobs.iter().any(|(_, job)| job.is_undecided);
         self.comparison = BatchComparison::new(jobs.into_iter().map(|(_, job)| job), keep);
         Ok(is_undecided)
-    }
-
-    /// Whether the results of removed jobs can be retained, so that a later update can restore them. If several masters
-    /// hold the batch, all must support this, because an older one would not restore its replica of a job. With a
-    /// single master no check is needed, because an older one just ignores the option.
-    fn can_displace(&self) -> Result<bool, Error> {
-        if self.summary.holders().count() > 1 {
-            let request = Body::Batch(Box::new(BatchQuery { with_displaced: true, ..self.query.clone() }));
-            for holder in self.summary.holders() {
-                if !self.summary.ask(&holder.address, &request)?.with_displaced {
-                    return Ok(false);
-                }
-            }
-        }
-        Ok(true)
     }
 
     /// Waits until the batches named in `after` have finished or cannot progress without the user's intervention, but
@@ -196,8 +181,7 @@ impl BatchUpdate {
 /// Deletes, on all reachable masters, the results that earlier updates removed from the user's batch but retained for
 /// restoring.
 pub(crate) fn discard_displaced(master: &Connection, name: &BatchName) -> Result<(), Error> {
-    let mut summary = BatchSummary::fetch_own(master, name)?;
-    summary.answers.retain(|answer| answer.supports_batch);
+    let summary = BatchSummary::fetch_own(master, name)?;
     let name = name.clone();
     let undo = UndoOptions { discards: true, ..UndoOptions::default() };
     summary.change(BatchChange::Edit {

@@ -11,7 +11,7 @@ use std::time::Instant;
 use mutirao_auth::{Challenge, ProofSide, join_addresses, marked_nonce, unauthorized, unsigned};
 use mutirao_transport::blocking::BlockingStream;
 use mutirao_wire as wire;
-use mutirao_wire::{Auth, Body, Capability, ErrorAnswer, Message, Token};
+use mutirao_wire::{Auth, Body, ErrorAnswer, Message, Token};
 
 use super::{Connection, ConnectionError};
 use crate::ask::{is_denial, refusal};
@@ -33,22 +33,6 @@ impl Connection {
         }
         let Err(error) = self.open() else { return Ok(()) };
         if self.may_fail_over { self.open_next().map_err(|refusal| refusal.unwrap_or(error)) } else { Err(error) }
-    }
-
-    /// Restricts this connection to masters that have the `required` capability, and connects immediately unless that
-    /// is `None`. Every reconnection is checked, because a master may be replaced by an older version.
-    ///
-    /// An open connection that has not been checked is closed, so do not call this while an answer is outstanding.
-    pub fn require(&mut self, required: Option<Capability>) -> Result<(), ConnectionError> {
-        self.required = required;
-        let Some(capability) = required else { return Ok(()) };
-        self.link.take_if(|link| !capability.is_in(&link.announced));
-        self.connect()
-    }
-
-    /// Whether the connection is open, and its master has not announced this capability.
-    pub(crate) fn lacks(&self, capability: Capability) -> bool {
-        self.link.as_ref().is_some_and(|link| !capability.is_in(&link.announced))
     }
 
     /// Connects to the next reachable master. If there is none, returns false and keeps the current address.
@@ -75,12 +59,6 @@ impl Connection {
     fn open(&mut self) -> Result<(), ConnectionError> {
         let opened = self.log_in(true).inspect_err(|_| self.disconnect());
         self.masters.on_opened(&self.address, &opened);
-        let opened = opened.and_then(|()| match self.required {
-            Some(capability) if self.link.take_if(|link| !capability.is_in(&link.announced)).is_some() => {
-                Err(ConnectionError::OlderMaster(self.address.clone(), capability.flag_and_options().1))
-            }
-            _ => Ok(()),
-        });
         self.may_fail_over &= opened.is_err();
         // No request was sent yet, so report a failure to connect rather than a lost request.
         opened.map_err(|error| match error {
@@ -134,17 +112,12 @@ impl Connection {
                 }
             }
         }
-        // Greet the node even without a token if its version must be checked. Also do so if there are several masters,
-        // to detect an unresponsive one before a job is sent to it.
-        let must_ask = has_proved || are_several || self.required.is_some();
+        // With several masters, greet the node even without a token, to detect an unresponsive one before a job is
+        // sent to it.
+        let must_ask = has_proved || are_several;
         let Some(greeting) = token.map(Body::Login).or(must_ask.then_some(Body::Hello)) else { return Ok(()) };
         let is_known = match self.exchange(greeting)? {
-            Some(Body::HelloAnswer(hello)) => {
-                if let Some(link) = &mut self.link {
-                    link.announced.clone_from(&hello.dialects);
-                }
-                self.masters.on_hello(&self.address, &hello)
-            }
+            Some(Body::HelloAnswer(hello)) => self.masters.on_hello(&self.address, &hello),
             // The peer may be a third-party program that does not understand the greeting but can serve the request.
             // Accept it unless the client is choosing among several masters.
             _ => !are_several,
@@ -213,8 +186,6 @@ mod tests {
     use std::io::{BufRead, Write};
     use std::time::Duration;
 
-    use mutirao_wire::Address;
-
     use super::*;
     use crate::credentials::{Credentials, TokenSource};
     use crate::masters::KnownMasters;
@@ -240,51 +211,5 @@ mod tests {
         assert!(matches!(connection.connect(), Err(ConnectionError::Connect(..))));
         let lines: Vec<String> = lines.try_iter().collect();
         assert!(lines.len() == 1 && !lines[0].contains("signature"), "{lines:?}");
-    }
-
-    /// Starts a fake master that announces the next of these dialects on each connection, and closes it after one
-    /// request. Returns its address and the requests that it receives.
-    fn master(mut dialects: Vec<&'static str>) -> (Address, crossbeam_channel::Receiver<String>) {
-        let (sender, requests) = crossbeam_channel::unbounded();
-        let address = peer(move |stream| {
-            let hello = serde_json::json!({
-                "TASK": "HELLO", "RESPONSE": "OK", "SERVER_ID": "a", "NAME": "a", "ADDRESS": "127.0.0.1:1",
-                "ROLE": "master", "GROUP": "default", "VERSION": "0.1.0", "DIALECTS": [dialects.remove(0)],
-                "LINE_BYTES": 65536, "SECRET": false, "UPTIME_MS": 1, "HEARTBEATS": 0, "INTERVAL_MS": 1, "TIMEOUT_MS": 3,
-            });
-            let mut writer = stream.get_ref().try_clone().unwrap();
-            for line in stream.lines().map_while(Result::ok) {
-                if !line.contains("HELLO") {
-                    return sender.send(line).unwrap();
-                }
-                writeln!(writer, "{hello}").unwrap();
-            }
-        });
-        (address, requests)
-    }
-
-    fn submit_for_a_week(connection: &mut Connection) -> String {
-        let job = wire::Submit { timeout: Some(7 * wire::MAX_WAIT), ..crate::scripted::submit(None) };
-        crate::ask::ask(connection, Body::Submit(Box::new(job)), Duration::ZERO).unwrap_err().to_string()
-    }
-
-    #[test]
-    fn a_master_that_is_replaced_by_an_older_one_gets_no_further_job_with_a_newer_option() {
-        let (address, requests) = master(vec!["NEWER_JOBS", "native"]);
-        let mut connection = Connection::new(address, Duration::from_secs(20));
-        assert!(submit_for_a_week(&mut connection).contains("closed the connection"));
-        let error = submit_for_a_week(&mut connection);
-        assert!(error.contains("older version, which does not know a time limit above 24 h"), "{error}");
-        assert_eq!(requests.len(), 1);
-    }
-
-    #[test]
-    fn of_several_masters_a_newer_one_gets_the_job_with_a_newer_option() {
-        let (older, at_older) = master(vec!["native"]);
-        let (newer, at_newer) = master(vec!["NEWER_JOBS"]);
-        let masters = KnownMasters::new(older.clone(), [newer]);
-        submit_for_a_week(&mut masters.connection(Duration::from_secs(20), Credentials::default()));
-        assert_eq!((at_older.len(), at_newer.len()), (0, 1));
-        assert!(!masters.is_unavailable(&older));
     }
 }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mutirao_os::state_directory;
-use mutirao_wire::{BatchName, Body, Capability, ErrorCode, JobOptions, JobRef, JobStatus};
+use mutirao_wire::{BatchName, Body, ErrorCode, JobOptions, JobRef, JobStatus};
 
 use super::record::SubmissionRecord;
 use super::terminal::{InheritedEnv, TerminalSurvey};
@@ -43,8 +43,6 @@ pub struct BatchPlan {
     pub batches: Vec<BatchName>,
     /// The number of jobs, if it is known.
     pub total: Option<usize>,
-    /// The greatest capability that any job requires. Masters that lack it are not used.
-    pub required: Option<Capability>,
     /// The user's `-j`, where 0 means no limit. It replaces a limit that the batch has at its master.
     pub max_running: Option<u64>,
     /// Whether the master must enforce `max_running`, because the caller does not.
@@ -96,7 +94,6 @@ impl BatchPlan {
             batches: Vec::from_iter(options.batch.clone()),
             options,
             total: None,
-            required: None,
             max_running: None,
             stores_limit: false,
             shared: None,
@@ -229,12 +226,12 @@ impl BatchPlan {
         self.is_private && self.options.batch.is_some() && self.named_batches().next().is_some()
     }
 
-    /// Connects to a reachable master that supports the jobs' options. An interrupted run resumes on its last master.
+    /// Connects to a reachable master. An interrupted run resumes on its last master.
     pub(super) fn choose_master(&self) -> Result<Connection, Error> {
         if self.is_submitted {
             return Ok(self.to.duplicate_interactive());
         }
-        let mut master = self.to.duplicate_interactive().join(self.required)?;
+        let mut master = self.to.duplicate_interactive().join()?;
         for earlier in &self.record.masters {
             master.switch_to(earlier);
             master.connect().map_err(Error::EarlierMasterUnavailable)?;

@@ -11,7 +11,7 @@ use mutirao_wire::batch_control::{ControlChange, Throttle};
 use mutirao_wire::command::{CommandSpec, has_space_for_files, may_have_conda, may_have_datasets, with_terminal};
 use mutirao_wire::terminal::TerminalSnapshot;
 use mutirao_wire::text::printable;
-use mutirao_wire::{Address, BatchName, Capability, JobId, JobOptions, OPEN_PREFIX, ServiceName, Submit, is_shell};
+use mutirao_wire::{Address, BatchName, JobId, JobOptions, OPEN_PREFIX, ServiceName, Submit, is_shell};
 use uuid::Uuid;
 
 use super::changes::InputChanges;
@@ -19,9 +19,7 @@ use super::terminal::first_program;
 use super::{BatchMode, BatchPlan, EngineEvent, Error};
 use crate::Client;
 use crate::ask::AskError;
-use crate::batches::{
-    BatchSummary, BatchUpdate, JobIdentity, OpenBatches, UpdateReport, discard_displaced, supports_batch,
-};
+use crate::batches::{BatchSummary, BatchUpdate, JobIdentity, OpenBatches, UpdateReport, discard_displaced};
 use crate::connection::Connection;
 use crate::files::amend::CheckpointInheritance;
 use crate::files::compiled::{WorkerPlatforms, restrict};
@@ -115,8 +113,8 @@ pub struct BatchRun {
     pub(super) inheritance: Option<Arc<CheckpointInheritance>>,
     /// The file set that holds the inherited variables, once they are uploaded.
     pub(super) variables: Option<(ServiceName, Option<FileSetHold>)>,
-    /// Whether the master supports the BATCH request, and so stores each job's `IDENTITY` digest for later updates.
-    supports_batch: bool,
+    /// Whether the jobs get an `IDENTITY` digest for later updates, which is so if the plan has a batch.
+    stores_identities: bool,
     changes: InputChanges,
     output_matcher: super::changed_outputs::OutputChangeMatcher,
     /// The batches that the user named, which other commands may refer to as soon as this one exits.
@@ -127,7 +125,6 @@ impl BatchPlan {
     /// Chooses the master, sends the shared inputs there, and marks the batches as open. No job is changed yet.
     pub fn start(mut self) -> Result<BatchRun, Error> {
         self.stores_limit &= self.max_running > Some(0);
-        self.required = self.required.max(self.stores_limit.then_some(Capability::BatchControl));
         let mut run = BatchRun::find_batch(self.choose_master()?, self)?;
         // A refusal must come before the upload.
         run.keep_private(&mut run.plan.options.clone(), None)?;
@@ -188,7 +185,7 @@ impl BatchRun {
         }
         let update = match (plan.mode, &plan.options.batch) {
             (BatchMode::Update(_), Some(batch)) => {
-                master.require(plan.required.max(Some(Capability::BatchRecords)))?;
+                master.connect()?;
                 master.refresh_masters();
                 let update = BatchUpdate::new(&master, batch, None, plan.show)?;
                 for note in update.summary.notes_for_update(batch)? {
@@ -204,7 +201,7 @@ impl BatchRun {
             }
             _ => None,
         };
-        let has_records = update.is_some() || plan.options.batch.is_some() && supports_batch(&mut master);
+        let stores_identities = plan.options.batch.is_some();
         Ok(BatchRun {
             changes: InputChanges::of(&plan),
             output_matcher: Default::default(),
@@ -219,7 +216,7 @@ impl BatchRun {
             has_noted_platform: false,
             privacy: PrivacyGuard::default(),
             inheritance: None,
-            supports_batch: has_records,
+            stores_identities,
         })
     }
 
@@ -230,7 +227,7 @@ impl BatchRun {
         else {
             return Ok(());
         };
-        let others = update.summary.other_users(batch).join(", ");
+        let others = update.summary.other_users().join(", ");
         if others.is_empty()
             || confirm(&format!("Update batch `{batch}`? That may cancel and remove jobs of {others}."))
         {
@@ -258,13 +255,12 @@ impl BatchRun {
     }
 
     fn upload_shared_inputs(&mut self) -> Result<(), Error> {
-        let BatchPlan { shared, options, record, required, is_submitted: false, .. } = &mut self.plan else {
+        let BatchPlan { shared, options, record, is_submitted: false, .. } = &mut self.plan else {
             return Ok(());
         };
         let Some(shared) = shared.take() else { return Ok(()) };
         self.sharing = Some(SharedInputs::begin(shared, &record.run, &mut self.master, options)?);
-        // Check the master's version again, because an older master cannot take directories as inputs.
-        Ok(self.master.require(Capability::required_by(None, Some(options)).max(*required))?)
+        Ok(())
     }
 
     pub(super) fn mark_open(&mut self) -> Result<(), Error> {
@@ -304,7 +300,7 @@ impl BatchRun {
         }
         let may_have_settings = |batch| {
             let is_known = self.named_batches.contains(batch) || self.plan.is_resumed();
-            is_known && !is_submitted && !self.master.lacks(Capability::BatchControl)
+            is_known && !is_submitted
         };
         for batch in batches.iter().filter(|batch| *stores_limit || may_have_settings(*batch)) {
             let summary = match BatchSummary::fetch_own(&self.master, batch) {
@@ -446,7 +442,7 @@ impl BatchRun {
             (self.plan.show)(EngineEvent::UnsentFiles(&unsent));
         }
         let JobDraft { submit, options, input, content, files, .. } = draft;
-        if !self.supports_batch {
+        if !self.stores_identities {
             return None;
         }
         if let Some(update) = &mut self.update {

@@ -1,7 +1,7 @@
 //! Runs a single job. Its SUBMIT request also waits for it to finish, so that no output is missed. That request returns
 //! only when the job has finished, so the batch must be prepared before the job is sent.
 
-use mutirao_wire::{Address, Body, Capability, JobRef, Submit};
+use mutirao_wire::{Address, Body, JobRef, Submit};
 
 use super::{BatchPlan, BatchRun, EngineEvent, Error, JobDraft};
 use crate::ask::{self, AskError, NodeReply, RequestChannel, follow_redirects};
@@ -14,7 +14,6 @@ impl BatchPlan {
     /// the user chose the key, so a master may already have the job.
     pub fn prepare_one(mut self, draft: &mut JobDraft, has_own_key: bool) -> Result<Connection, Error> {
         let mut master = self.to.duplicate_interactive();
-        master.require(Capability::required_by(draft.submit.timeout, Some(&draft.options)))?;
         if has_own_key
             && let Some(unavailable) = draft.submit.key.as_ref().and_then(|key| switch_to_key_holder(&mut master, key))
         {

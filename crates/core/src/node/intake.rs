@@ -7,10 +7,9 @@ use mutirao_peers::registry::ConnectedMaster;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::is_optional;
+use mutirao_wire::needs::is_plain_job;
 use mutirao_wire::time::Time;
-use mutirao_wire::{
-    Body, Capability, ErrorAnswer, ErrorCode, JobOptions, JobRef, Json, MAX_HOPS, Redirect, ServiceName, Submit,
-};
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, JobOptions, JobRef, Json, MAX_HOPS, Redirect, ServiceName, Submit};
 
 use super::commands::SHELL;
 use super::subjects::JobIntake;
@@ -48,9 +47,8 @@ impl JobIntake<'_> {
         now: Time,
     ) -> Option<Body> {
         let mut error = options.and_then(|options| super::files::refusal(submit, options));
-        let is_newer = || Capability::required_by(submit.timeout, options).is_some();
         if error.is_none() && options.is_some_and(|options| options.copies == Some(2)) {
-            error = self.replication().replication_error(submit, is_newer(), now);
+            error = self.replication().replication_error(submit, now);
         }
         if let Some(error) = error.or_else(|| self.key_error(submit)) {
             return Some(Body::Error(Box::new(error)));
@@ -59,9 +57,8 @@ impl JobIntake<'_> {
         // workers.
         let has_inputs = options.and_then(|it| it.files.as_ref()).is_some_and(|set| !is_optional(set.as_str()));
         let is_pinned = has_inputs || options.is_some_and(|it| it.batch.is_some() || it.local);
-        // Do not redirect a job that uses options added after version 0.1 either, because the target master may be too
-        // old to honour them.
-        let is_pinned = is_pinned || submit.follow && is_newer();
+        // Nor a job with dependencies or requirements, because the target is chosen by its load alone.
+        let is_pinned = is_pinned || submit.follow && !is_plain_job(submit.timeout, options);
         if self.availability().is_retiring() {
             return self.refuse_while_retiring(link, submit, is_pinned);
         }

@@ -101,20 +101,15 @@ impl JobHandler<'_> {
         }
     }
 
-    /// Refuses a retry with changed options if a master that holds the job's replica, or a third-party worker, would
-    /// ignore the changes.
+    /// Refuses a retry with new files if the job's service cannot take them.
     fn check_retry(&self, number: JobNumber, retry: &RetryRequest, now: Time) -> Result<(), ErrorAnswer> {
-        let service = self.queue.report().view(number, now, true).and_then(|job| job.service);
-        let detail = if let Some(master) = self.replicator.as_ref().and_then(|it| it.holder_without_revisions(number)) {
-            format!(
-                "master {master} has a copy of the job, but is too old to change it; upgrade it, or submit a new job"
-            )
-        } else if let Some(service) = service.filter(|it| retry.files.is_some() && !super::files::supports_files(it)) {
-            format!("the service `{service}` does not accept files")
-        } else {
-            return Ok(());
-        };
-        Err(ErrorAnswer::new("RETRY", ErrorCode::BadField, detail))
+        match self.queue.report().view(number, now, true).and_then(|job| job.service) {
+            Some(service) if retry.files.is_some() && !super::files::supports_files(&service) => {
+                let detail = format!("the service `{service}` does not accept files");
+                Err(ErrorAnswer::new("RETRY", ErrorCode::BadField, detail))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Looks up the job that a request refers to, and answers with an error if it does not exist.

@@ -29,12 +29,7 @@ impl ReplicationHandler<'_> {
     }
 
     /// The error for a job that requests two copies, if it cannot be replicated now.
-    pub(super) fn replication_error(
-        &mut self,
-        submit: &Submit,
-        has_newer_options: bool,
-        now: Time,
-    ) -> Option<ErrorAnswer> {
+    pub(super) fn replication_error(&mut self, submit: &Submit, now: Time) -> Option<ErrorAnswer> {
         if !self.queue.is_durable() {
             let detail = "the job needs 2 copies, but this master keeps its jobs in memory only; nothing was accepted";
             return Some(ErrorAnswer::new("SUBMIT", ErrorCode::BadField, detail));
@@ -42,7 +37,7 @@ impl ReplicationHandler<'_> {
         if *self.backups_listed_at != Some(now) {
             self.refresh_backups(now);
         }
-        let why = self.replicator.as_ref()?.next_backup(has_newer_options).err()?;
+        let why = self.replicator.as_ref()?.next_backup().err()?;
         // Accept a job whose idempotency key is already stored: a client that repeats its SUBMIT after a restart or a
         // failover must find its job.
         if submit.key.clone().is_some_and(|key| self.queue.find(&JobRef::Key(key)).is_some()) {

@@ -126,13 +126,7 @@ impl StatusReporter<'_> {
         HelloAnswer {
             presence: self.description().presence(link),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            dialects: Dialect::ALL
-                .iter()
-                .map(|it| it.as_str())
-                .chain(["2026-2"])
-                .chain(mutirao_wire::Capability::flags())
-                .map(str::to_owned)
-                .collect(),
+            dialects: Dialect::ALL.iter().map(|it| it.as_str()).chain(["2026-2"]).map(str::to_owned).collect(),
             line_bytes: MAX_LINE_BYTES as u64,
             secret: self.own.protected,
             uptime: now.since(self.own.started),

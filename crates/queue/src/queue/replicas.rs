@@ -437,14 +437,6 @@ impl Queue {
             self.send_remove(number, now);
         }
     }
-
-    /// Refuses and removes a new job that is stored locally but cannot be replicated.
-    pub(crate) fn refuse_unreplicated(&mut self, number: JobNumber, why: &str, now: Time) {
-        let detail = format!("the job needs 2 copies, but {why}; nothing was accepted");
-        let error = mutirao_wire::ErrorAnswer::new("SUBMIT", mutirao_wire::ErrorCode::StoreFailed, detail);
-        self.out.notice(QueueNotice::Refused { number, error });
-        self.remove_replica(number, now);
-    }
 }
 
 impl QueueReport<'_> {

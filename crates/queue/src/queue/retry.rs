@@ -136,10 +136,6 @@ impl Queue {
             self.batches_mut().join_gate(number);
         }
     }
-
-    pub(crate) fn revision(&self, number: JobNumber) -> Option<Revision> {
-        self.table.get(number)?.revision()
-    }
 }
 
 /// Checks that the job would actually receive the inputs in this file set.

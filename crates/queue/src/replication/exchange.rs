@@ -73,12 +73,6 @@ impl Replicator {
             }
             let Some(partner) = self.partners.get_mut(id) else { return };
             let Some(shared) = partner.jobs.get(&number).copied() else { continue };
-            if partner.is_legacy && self.jobs[&number].has_newer_options {
-                // The partner is too old for this job's options. Skipping the job is safe, because all jobs are resent
-                // when the partner restarts after an upgrade.
-                partner.unsent.remove(&number);
-                continue;
-            }
             let Some(mut replica) = queue.replica_of(number, shared.lacks_spec, self.now) else { continue };
             replica.from_backup = self.jobs[&number].primary.as_ref() == Some(id);
             let has_files = |set: &&SetName| {
@@ -129,8 +123,7 @@ impl Replicator {
         let session = partner.session;
         let seq = self.seq;
         let forget = in_flight.forget.clone();
-        let request =
-            Box::new(literal!(CopyRequest { master, address, to, session, seq, knows_revisions: true, forget, jobs }));
+        let request = Box::new(literal!(CopyRequest { master, address, to, session, seq, forget, jobs }));
         partner.in_flight = Some(in_flight);
         self.out.notice(ReplicationNotice::SendRequest { to: partner.address.clone(), request });
     }
@@ -168,10 +161,6 @@ impl Replicator {
             Some(Body::Error(error)) if !error.retry => (None, Some(error.detail)),
             _ => (None, None),
         };
-        if answer.as_ref().is_some_and(|answer| answer.takes_newer == partner.is_legacy) {
-            partner.is_legacy = !partner.is_legacy;
-            self.unreviewed.extend(partner.jobs.keys());
-        }
         let missing = answer.as_ref().is_some_and(|answer| answer.missing);
         let is_stored = answer.is_some() && refusal.is_none() && !missing;
         let indirect: SortedSet<JobNumber> =
@@ -203,7 +192,7 @@ impl Replicator {
             self.unreviewed.extend(partner.jobs.keys());
         }
         if let Some(answer) = answer {
-            self.mark_alive(id, answer.session, answer.knows_revisions);
+            self.mark_alive(id, answer.session);
         }
         if let Some(why) = refusal {
             self.on_refusal(id, why);
@@ -228,12 +217,11 @@ impl Replicator {
     }
 
     /// Records that a partner is alive. If it had timed out or has restarted, all shared jobs are resent.
-    fn mark_alive(&mut self, id: &ServerId, session: u64, knows_revisions: bool) {
+    fn mark_alive(&mut self, id: &ServerId, session: u64) {
         let Some(partner) = self.partners.get_mut(id) else { return };
         let was_lost = std::mem::take(&mut partner.is_lost);
         let is_new = partner.remote_session.replace(session).is_some_and(|known| known != session);
         partner.last_seen = self.now;
-        partner.ignores_revisions = !knows_revisions;
         if is_new {
             partner.remote_seq = 0;
         }
@@ -261,7 +249,7 @@ impl Replicator {
     /// Handles a `COPY` request. The address in it must be reachable from this master.
     pub fn on_request(&mut self, reply: Reply, request: CopyRequest, queue: &mut Queue, now: Time) {
         self.now = now;
-        let CopyRequest { master, address, to, session, seq, knows_revisions, forget, jobs, .. } = request;
+        let CopyRequest { master, address, to, session, seq, forget, jobs, .. } = request;
         let known = self.partners.get(&master);
         if to != self.own_id || master == self.own_id {
             return self.answer(reply, &master, Err("the request to copy jobs reached the wrong master"));
@@ -271,7 +259,7 @@ impl Replicator {
             return self.answer(reply, &master, Err("that master already replicates jobs with too many others"));
         }
         self.partner(&master, &address).address = address.clone();
-        self.mark_alive(&master, session, knows_revisions);
+        self.mark_alive(&master, session);
         self.partner(&master, &address).remote_seq = seq;
         if let Some(IncomingRequest { reply, .. }) = self.incoming.remove(&master) {
             self.out.push(Effect::Unanswered { reply });
@@ -365,15 +353,8 @@ impl Replicator {
         }
     }
 
-    fn merge(&mut self, from: &ServerId, number: JobNumber, mut replica: JobCopy, queue: &mut Queue) {
+    fn merge(&mut self, from: &ServerId, number: JobNumber, replica: JobCopy, queue: &mut Queue) {
         let (Some(job), Some(partner)) = (self.jobs.get_mut(&number), self.partners.get_mut(from)) else { return };
-        if partner.ignores_revisions {
-            // This partner is too old to report the job's revision (the changes made by `RETRY`), so assume the current
-            // one. It must have received the job after the last revision, because a job cannot be revised while such a
-            // partner holds it.
-            replica.revision = queue.revision(number);
-        }
-        job.has_newer_options |= replica.revision.is_some();
         if replica.status == JobStatus::Running {
             job.remote_attempt.get_or_insert_with(|| RemoteAttempt {
                 master: from.clone(),
@@ -422,16 +403,7 @@ impl Replicator {
         let session = self.partners.get(to).map_or(0, |partner| partner.session);
         let refused = outcome.as_ref().err().map(|why| (*why).to_owned());
         let CopyAnswerFields { missing, indirect, wanted } = outcome.unwrap_or_default();
-        let answer = literal!(CopyAnswer {
-            master: self.own_id.clone(),
-            session,
-            missing,
-            indirect,
-            wanted,
-            takes_newer: true,
-            knows_revisions: true,
-            refused
-        });
+        let answer = literal!(CopyAnswer { master: self.own_id.clone(), session, missing, indirect, wanted, refused });
         self.out.answer(reply, Body::CopyAnswer(Box::new(answer)));
     }
 }

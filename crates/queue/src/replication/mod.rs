@@ -11,8 +11,6 @@
 //!   job.
 //! - A job's state is reported only once the other master has it too. If no other master is usable, states are still
 //!   reported, but no new job is accepted.
-//! - A job with an option that version 0.1 would ignore is not replicated to a master of that version. If there are no
-//!   newer masters, such a job is refused on submission.
 //! - A master that was restored from an older snapshot of its state recovers the missing jobs from their backups.
 //! - After a restart, jobs wait until their backups have reported or timed out.
 //! - In a group of three or more, no job starts while this master has no contact with a `majority`.
@@ -28,8 +26,6 @@
 mod exchange;
 mod majority;
 mod partner;
-#[cfg(test)]
-mod tests;
 
 use std::time::Duration;
 
@@ -46,17 +42,11 @@ use super::queue::{AttemptParity, Queue};
 /// millisecond later.
 const REVIEW_BATCH_SIZE: usize = 2000;
 
-/// The error when no other master is new enough to store a job's replica.
-const ONLY_OLDER_MASTERS: &str =
-    "the other masters have an older version, which would ignore some of the job's options";
-
 /// Why no master can store a copy of a job.
 #[derive(Debug, thiserror::Error)]
 pub enum NoBackup {
     #[error("master {id} cannot store job copies: {why}")]
     Refused { id: ServerId, why: String },
-    #[error("{ONLY_OLDER_MASTERS}")]
-    OnlyOlderMasters,
     #[error("no other master of this group is reachable")]
     NoOtherMaster,
 }
@@ -76,8 +66,6 @@ pub enum ReplicationNotice {
 #[derive(Debug)]
 struct ReplicatedJob {
     id: JobId,
-    /// The job has an option that version 0.1 would ignore.
-    has_newer_options: bool,
     primary: Option<ServerId>,
     /// The masters that hold a replica. The last one is the current backup.
     backups: Vec<ServerId>,
@@ -168,18 +156,15 @@ impl Replicator {
         self.candidates = candidates;
     }
 
-    /// Selects the backup for the next job, or explains why none is available. `has_newer_options` means that the job
-    /// has an option that version 0.1 would ignore.
-    pub fn next_backup(&self, has_newer_options: bool) -> Result<&(ServerId, Address), NoBackup> {
-        let is_usable =
-            |id| self.partners.get(id).is_none_or(|it: &ReplicationPartner| it.is_usable_for(has_newer_options));
+    /// Selects the backup for the next job, or explains why none is available.
+    pub fn next_backup(&self) -> Result<&(ServerId, Address), NoBackup> {
+        let is_usable = |id| self.partners.get(id).is_none_or(ReplicationPartner::is_usable);
         let usable = self.candidates.iter().filter(|(id, _)| is_usable(id));
         let best = usable.min_by_key(|(id, _)| self.partners.get(id).is_some_and(|it| it.failing.is_some()));
         best.ok_or_else(|| {
             let refusal = |(id, _): &(ServerId, Address)| Some((id.clone(), self.partners.get(id)?.refusal.as_ref()?));
             match self.candidates.iter().find_map(refusal) {
                 Some((id, (why, _))) => NoBackup::Refused { id, why: why.clone() },
-                None if has_newer_options && self.next_backup(false).is_ok() => NoBackup::OnlyOlderMasters,
                 None => NoBackup::NoOtherMaster,
             }
         })
@@ -199,7 +184,7 @@ impl Replicator {
             (_, Some(id)) => format!("{taken}{BEING_COPIED} to master {id}"),
             _ => format!(
                 "{taken}it has no current copy: {}",
-                self.next_backup(job.has_newer_options).err().map(|why| why.to_string()).unwrap_or_default()
+                self.next_backup().err().map(|why| why.to_string()).unwrap_or_default()
             ),
         })
     }
@@ -208,12 +193,6 @@ impl Replicator {
     pub fn is_replicating(&self, number: JobNumber) -> bool {
         let job = self.jobs.get(&number).filter(|job| self.live_primary(job).is_none());
         job.and_then(|job| self.usable_backup(job)).is_some_and(|id| !self.partners[id].is_synced(number))
-    }
-
-    /// A master that holds this job and would ignore the changes made by a `RETRY`, if there is one.
-    pub fn holder_without_revisions(&self, number: JobNumber) -> Option<&ServerId> {
-        let job = self.jobs.get(&number)?;
-        job.primary.iter().chain(&job.backups).find(|id| self.partners[*id].ignores_revisions)
     }
 
     /// Whether this master's own job was restored from disk, and no other master has confirmed holding it.
@@ -237,7 +216,7 @@ impl Replicator {
         self.store_incoming(queue);
         self.process_queue_changes(queue);
         if self.next_backup_search.take_if(|due| *due <= now).is_some() {
-            match self.next_backup(false) {
+            match self.next_backup() {
                 Ok(_) => self.unreviewed.extend(self.jobs.keys()),
                 Err(_) => self.next_backup_search = Some(now + self.interval),
             }
@@ -257,8 +236,7 @@ impl Replicator {
         for number in queue.take_replica_changes() {
             if !queue.contains(number) {
                 self.untrack(number);
-            } else if let Some(job) = self.jobs.get_mut(&number) {
-                job.has_newer_options |= queue.revision(number).is_some();
+            } else if self.jobs.contains_key(&number) {
                 self.mark_dirty(number, None);
             } else {
                 self.track(number, false, queue);
@@ -283,10 +261,6 @@ impl Replicator {
             number,
             ReplicatedJob {
                 id,
-                has_newer_options: queue
-                    .replica_of(number, true, self.now)
-                    .and_then(|it| it.spec)
-                    .is_some_and(|it| it.has_newer_option()),
                 primary,
                 backups: Vec::new(),
                 other_senders: Vec::new(),
@@ -332,23 +306,19 @@ impl Replicator {
     }
 
     fn live_primary<'j>(&self, job: &'j ReplicatedJob) -> Option<&'j ServerId> {
-        // A primary (the job's original master) that was downgraded to version 0.1 cannot take back a job with options
-        // that it would ignore. Treat it like a lost one.
-        let can_run = |partner: &ReplicationPartner| !(partner.is_lost || job.has_newer_options && partner.is_legacy);
-        job.primary.as_ref().filter(|id| can_run(&self.partners[*id]))
+        job.primary.as_ref().filter(|id| !self.partners[*id].is_lost)
     }
 
     fn usable_backup<'j>(&self, job: &'j ReplicatedJob) -> Option<&'j ServerId> {
-        job.backups.last().filter(|id| self.partners[*id].is_usable_for(job.has_newer_options))
+        job.backups.last().filter(|id| self.partners[*id].is_usable())
     }
 
     /// Assigns a usable backup to a job if one is available, preferring a former backup.
     fn find_backup(&mut self, number: JobNumber) {
         let job = &self.jobs[&number];
-        let has_newer_options = job.has_newer_options;
-        let former = job.backups.iter().find(|id| self.partners[*id].is_usable_for(has_newer_options)).cloned();
+        let former = job.backups.iter().find(|id| self.partners[*id].is_usable()).cloned();
         let chosen = former.or_else(|| {
-            let (id, address) = self.next_backup(has_newer_options).ok()?.clone();
+            let (id, address) = self.next_backup().ok()?.clone();
             let job_id = self.jobs[&number].id.clone();
             let partner = self.partner(&id, &address);
             partner.forget.remove(&job_id);
@@ -397,12 +367,6 @@ impl Replicator {
         }
         let job = &self.jobs[&number];
         let is_new = job.primary.is_none() && !queue.jobs().is_accepted(number);
-        let is_rejected = !job.backups.is_empty() && job.backups.iter().all(|id| self.partners[id].is_legacy);
-        if is_new && job.has_newer_options && is_rejected && is_synced.is_none() && queue.is_stored(number) == Ok(true)
-        {
-            queue.refuse_unreplicated(number, ONLY_OLDER_MASTERS, self.now);
-            return self.untrack(number);
-        }
         queue.set_awaits_replication(number, waits || !is_synced.unwrap_or(!is_new), self.now);
         let runs = |id: &&ServerId| !self.partners[*id].is_lost && self.partners[*id].jobs[&number].is_running;
         self.grace_deadlines.remove(&number);

@@ -65,10 +65,6 @@ pub(super) struct ReplicationPartner {
     pub(super) failing: Option<(Time, Time)>,
     /// Requests have kept failing for the whole timeout, although the partner may still be alive.
     pub(super) is_unreachable: bool,
-    /// The partner's last answer showed that it runs version 0.1, which ignores newer job options.
-    pub(super) is_legacy: bool,
-    /// The partner's last message showed that it would ignore changes made by `RETRY`.
-    pub(super) ignores_revisions: bool,
     /// The reason why the partner refuses replicas, and when to try again.
     pub(super) refusal: Option<(String, Time)>,
     pub(super) jobs: SortedMap<JobNumber, SharedJob>,
@@ -90,8 +86,6 @@ impl ReplicationPartner {
             is_lost: false,
             failing: None,
             is_unreachable: false,
-            is_legacy: false,
-            ignores_revisions: false,
             refusal: None,
             jobs: SortedMap::new(),
             unsent: SortedSet::new(),
@@ -105,11 +99,6 @@ impl ReplicationPartner {
     /// has it.
     pub(super) fn is_usable(&self) -> bool {
         !self.is_lost && !self.is_unreachable && self.refusal.is_none()
-    }
-
-    /// Like [`ReplicationPartner::is_usable`], but also checks that the partner supports the job's options.
-    pub(super) fn is_usable_for(&self, has_newer_options: bool) -> bool {
-        self.is_usable() && !(has_newer_options && self.is_legacy)
     }
 
     pub(super) fn is_synced(&self, number: JobNumber) -> bool {

@@ -12,9 +12,7 @@ use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::{OutboundRequest, RequestFailure, RequestOutcome, RequestPolicy, RequestTracker};
 use mutirao_state_machine::{Effect, LinkId, StateMachine};
 use mutirao_wire::time::Time;
-use mutirao_wire::{
-    Body, Capability, ErrorAnswer, ErrorCode, JobOptions, Message, RequestId, ServerId, Submit, literal,
-};
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, JobOptions, Message, RequestId, ServerId, Submit, literal};
 
 use super::peer_polls::PeerPolls;
 use crate::access::hide_results;
@@ -156,13 +154,6 @@ impl QueryRelay<'_> {
         let unknown =
             || ErrorAnswer::new("", ErrorCode::NotFound, format!("this node is not connected to a master `{master}`"));
         let link = self.core.view().link_to(master).ok_or_else(unknown)?;
-        if let Some((_, option)) = request.required_capability().map(Capability::flag_and_options) {
-            let detail = format!(
-                "a job with {option} is not forwarded, because an older master would ignore that option; \
-                 submit it to that master directly"
-            );
-            return Err(ErrorAnswer::new("", ErrorCode::BadField, detail));
-        }
         // The other master trusts this node, so the client's right to run or see shell commands must be checked here.
         // This node cannot tell whether a remote job is a command, so assume that any might be.
         let rights = self.access.rights(&mut self.sockets.connections, slot);

@@ -17,7 +17,7 @@ use std::time::UNIX_EPOCH;
 
 use mutirao_os::sync_dir;
 use mutirao_state_machine::JobSpec;
-use mutirao_wire::{Capability, StoredOptions};
+use mutirao_wire::StoredOptions;
 use serde::{Deserialize, Serialize};
 
 use crate::disk::if_found;
@@ -166,7 +166,7 @@ impl DowngradeBarrier {
 /// Whether a job has an option that version 0.1 would ignore.
 pub(super) fn has_newer_option(spec: &JobSpec) -> bool {
     let stored = StoredOptions::split(spec.key.as_deref()).1.unwrap_or_default();
-    Capability::required_by(Some(spec.timeout), Some(&stored.options)).is_some()
+    !mutirao_wire::needs::is_plain_job(Some(spec.timeout), Some(&stored.options))
 }
 
 /// Removes all witness files except `kept`. If none is left, the next start treats the state as a restored copy.

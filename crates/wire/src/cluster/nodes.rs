@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::declaration::codecs::{AfterEntry, DialectList, ServiceList};
 use crate::declaration::declare::{Flat, MoreFlag, NodeName, OrDefault, PagedList, Sparse, declare, words};
 use crate::declaration::field_types::Micros;
+use crate::declaration::schema::{FieldSchema, Schema, field};
 use crate::{Address, GroupId, GroupPresence, ServerId, ServiceName, ServiceOffer};
 
 /// The role of a node in a cluster.
@@ -135,6 +136,16 @@ pub struct HeartbeatAnswer {
     pub presence: Option<Box<Presence>>,
 }
 
+/// The flags in the answer to `HELLO`. They are always true, and are sent because programs check them before they use
+/// these features.
+pub(crate) const HELLO_FLAGS: &[FieldSchema] = &[
+    field("NEWER_JOBS", Schema::OPTIONAL_FLAG, "Always true: jobs may have needs, dependencies and long time limits."),
+    field("CHECKPOINTS", Schema::OPTIONAL_FLAG, "Always true: the node obeys `CHECKPOINT` and `STOP_WITHIN_MS`."),
+    field("BATCH_RECORDS", Schema::OPTIONAL_FLAG, "Always true: the node knows BATCH, `IDENTITY` and `AFTER_ANY`."),
+    field("PREEMPTION", Schema::OPTIONAL_FLAG, "Always true: the node knows REQUEUE, `PREEMPTIBLE` and `GPU_MEMORY`."),
+    field("BATCH_CONTROL", Schema::OPTIONAL_FLAG, "Always true: the node knows the action `SET` of BATCH."),
+];
+
 declare! {
     /// The answer to `HELLO`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -143,8 +154,7 @@ declare! {
         pub presence: Presence = "" as Flat,
         /// `VERSION` of the program, such as `0.1.0`.
         pub version: String = "VERSION",
-        /// `DIALECTS` that the node understands. The Rust list also holds the names of the capability flags, such as
-        /// `NEWER_JOBS`, if they are true; on the wire these are separate fields.
+        /// `DIALECTS` that the node understands.
         pub dialects: Vec<String> = "DIALECTS" as DialectList,
         /// `LINE_BYTES`: longest line that the node reads, in bytes without the newline.
         pub line_bytes: u64 = "LINE_BYTES",

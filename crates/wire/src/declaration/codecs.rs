@@ -12,6 +12,7 @@ use serde_json::value::RawValue;
 use super::declare::{Codec, Declared, FieldValue, NodeName, PlainCodec, codec, maybe};
 use super::parts::{FieldError, JsonParts, ParseMode, WireInteger, epoch, string};
 use super::schema::{Schema, field};
+use crate::cluster::nodes::HELLO_FLAGS;
 use crate::encode::{ObjectWriter, push_text};
 use crate::{
     Address, Attempt, Epoch, JobId, JobStatus, Json, LoanId, MAX_FAILOVER, MAX_JSON_BYTES, MAX_LEASE, MAX_LINE_BYTES,
@@ -435,25 +436,16 @@ codec! {
         }
     }
 
-    /// `DIALECTS` plus some capability flags. `HelloAnswer` is part of the public API and has no fields for the flags,
-    /// so they are stored as entries of the dialect list.
+    /// `DIALECTS`, followed by the constant flags of `HELLO`.
     DialectList for Vec<String> {
         schema(Schema::Flat(&[
             field("DIALECTS", <Vec<String>>::SCHEMA, "The dialects that the node understands."),
-            field("", Schema::Flat(crate::jobs::capability::HELLO_FLAGS), ""),
+            field("", Schema::Flat(HELLO_FLAGS), ""),
         ]))
-        read(parts, key) {
-            let mut words: Vec<String> = PlainCodec::read(parts, key)?;
-            for flag in crate::Capability::flags() {
-                words.extend(parts.flag_or_false(flag)?.then(|| flag.to_owned()));
-            }
-            Ok(words)
-        }
-        write(words, key, object) {
-            let flags = crate::Capability::flags;
-            let dialects: Vec<String> = words.iter().filter(|word| flags().all(|flag| flag != *word)).cloned().collect();
-            let object = PlainCodec::write(&dialects, key, object);
-            flags().fold(object, |object, flag| object.flag_if_set(flag, words.iter().any(|word| word == flag)))
+        read(parts, key) { PlainCodec::read(parts, key) }
+        write(dialects, key, object) {
+            let object = PlainCodec::write(dialects, key, object);
+            HELLO_FLAGS.iter().fold(object, |object, flag| object.flag_if_set(flag.key, true))
         }
     }
 

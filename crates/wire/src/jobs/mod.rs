@@ -5,7 +5,6 @@ pub(crate) mod after;
 pub mod batch;
 pub mod batch_control;
 pub mod batch_names;
-pub(crate) mod capability;
 pub mod checkpoint;
 pub mod command;
 pub mod conda;

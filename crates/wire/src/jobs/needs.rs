@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::gpus::{GPU, Gpu};
 use super::{checkpoint, preemption};
@@ -14,7 +15,7 @@ use crate::declaration::parts::{FieldError, JsonParts};
 use crate::declaration::schema::Schema;
 use crate::encode::ObjectWriter;
 use crate::{
-    Attempt, Capability, InvalidInput, JobOptions, MAX_QUOTE, MAX_SLOTS, MAX_TERM, NativeWorker, ServiceName,
+    Attempt, InvalidInput, JobOptions, MAX_QUOTE, MAX_SLOTS, MAX_TERM, MAX_WAIT, NativeWorker, ServiceName,
     ServiceOffer, Submit, quote,
 };
 
@@ -374,7 +375,7 @@ impl Needs {
         })
     }
 
-    /// The needs by which a job is placed. A job with an option that version 0.1 lacks needs a worker that reports its
+    /// The needs by which a job is placed. A job that is not [plain](is_plain_job) needs a worker that reports its
     /// [`WorkerResources`].
     #[doc(hidden)]
     #[inline]
@@ -392,8 +393,41 @@ impl Needs {
             Some(options) if options.needs.is_large() || options.needs.has_checkpoints() => {
                 options.needs.for_placement()
             }
-            _ => Needs(Capability::required_by(submit.timeout, options).map(|_| Arc::default())),
+            _ if is_plain_job(submit.timeout, options) => Needs::default(),
+            _ => Needs(Some(Arc::default())),
         }
+    }
+}
+
+/// Whether a job with this time limit and these options asks nothing of its worker beyond running it for up to a day.
+pub fn is_plain_job(timeout: Option<Duration>, options: Option<&JobOptions>) -> bool {
+    let asks_for_more = |options: &JobOptions| {
+        options.needs.is_large()
+            || options.after.is_some()
+            || options.tree
+            || options.checkpoint.is_some()
+            || options.stop_within.is_some()
+            || options.preemptible
+    };
+    timeout <= Some(MAX_WAIT) && !options.is_some_and(asks_for_more)
+}
+
+impl JobOptions {
+    /// Adds the internal needs that a new job's options imply. Fails if the job would have too many names.
+    #[doc(hidden)]
+    pub fn add_implied_needs(&mut self) -> Result<(), InvalidInput> {
+        let has_checkpoints = self.checkpoint.is_some() || self.stop_within.is_some();
+        let shares = self.preemptible || self.needs.gpu_memory().is_some();
+        for (applies, need, keys) in [
+            (has_checkpoints, checkpoint::NEED, "`CHECKPOINT` or `STOP_WITHIN_MS`"),
+            (shares, preemption::NEED, "`GPU_MEMORY` or `PREEMPTIBLE`"),
+        ] {
+            if applies {
+                let too_many = || format!("a job with {keys} may have at most {} names in `NEEDS`", MAX_NEEDED - 1);
+                self.needs = self.needs.with_name(need).ok_or_else(too_many)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -571,7 +605,28 @@ mod tests {
     }
 
     #[test]
-    fn each_field_of_a_submit_is_read_and_one_slot_is_no_newer_option() {
+    fn a_job_is_plain_unless_an_option_concerns_its_worker() {
+        let is_plain = |fields: &str| match round_trip(&format!(r#"{{"TASK":"SUBMIT","SERVICE":"a",{fields}}}"#)).0 {
+            Body::Submit(submit) => super::is_plain_job(submit.timeout, None),
+            Body::SubmitWith(with) => super::is_plain_job(with.submit.timeout, Some(&with.options)),
+            other => panic!("{other:?}"),
+        };
+        assert!(is_plain(r#""BATCH":"b","TIMEOUT_MS":86400000,"SLOTS":1"#));
+        for field in [
+            r#""AFTER":"a""#,
+            r#""AFTER_ANY":"b""#,
+            r#""TREE":true"#,
+            r#""TIMEOUT_MS":86400001"#,
+            r#""CHECKPOINT":"a""#,
+            r#""STOP_WITHIN_MS":100"#,
+            r#""PREEMPTIBLE":true"#,
+        ] {
+            assert!(!is_plain(field), "{field}");
+        }
+    }
+
+    #[test]
+    fn each_field_of_a_submit_is_read_and_one_slot_is_plain() {
         let submit = |fields: &str| round_trip(&format!(r#"{{"TASK":"SUBMIT","SERVICE":"a",{fields}}}"#)).0;
         for (fields, text) in [
             (r#""SLOTS":4"#, "4 slots"),
@@ -581,9 +636,7 @@ mod tests {
         ] {
             let Body::SubmitWith(with) = submit(fields) else { panic!("{fields} is ignored") };
             assert_eq!(with.options.needs.to_string(), text);
-            assert!(
-                with.submit.ignored.is_none() && crate::Capability::required_by(None, Some(&with.options)).is_some()
-            );
+            assert!(with.submit.ignored.is_none() && !super::is_plain_job(None, Some(&with.options)));
         }
         assert!(matches!(submit(r#""NEEDS":[]"#), Body::Submit(_)));
         let Body::SubmitWith(one) = submit(r#""SLOTS":1"#) else { panic!("the slot is forgotten") };

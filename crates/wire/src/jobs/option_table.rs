@@ -1,24 +1,22 @@
 //! The table of the options that a user can give to a job.
 //!
-//! The command line, job files, `retry`, the guards against older masters, a job's identity and the Python package's
-//! `_options.py` are all derived from it.
+//! The command line, job files, `retry`, a job's identity and the Python package's `_options.py` are all derived from
+//! it.
 //!
 //! # Adding an option
 //!
-//! Each option is a row of `JOB_OPTIONS`. The row gives its key, flag, part in a job's identity, type and range, help,
-//! Python keyword, and the capability that a master needs:
+//! Each option is a row of `JOB_OPTIONS`. The row gives its key, flag, part in a job's identity, type and range, help
+//! and Python keyword:
 //!
 //! ```text
 //! option("NICE", "nice", Appended, Count(1, 19, |job, level| job.options.nice = Some(level)))
 //!     .help("LEVEL", "Run the command at this niceness")
-//!     .python("nice")
-//!     .requires(Niceness, |options| options.nice.is_some()),
+//!     .python("nice"),
 //! ```
 //!
-//! `submit`, `each`, job files and Python's `Client` then accept it, and no client sends it to a master that would
-//! ignore it. `Appended` adds `NICE=5` to the identity and to the key of an interrupted run, but only if the option is
-//! given. `Ignored` leaves it out. The `Frozen` texts of the older options must never change. Besides its row and the
-//! code that acts on it, a plain option needs these changes:
+//! `submit`, `each`, job files and Python's `Client` then accept it. `Appended` adds `NICE=5` to the identity and to
+//! the key of an interrupted run, but only if the option is given. `Ignored` leaves it out. The `Frozen` texts must
+//! never change. Besides its row and the code that acts on it, a plain option needs these changes:
 //!
 //! | file | change |
 //! |---|---|
@@ -28,24 +26,19 @@
 //! | `docs/protocol/batches.md` | the key in both tables of the fields of SUBMIT |
 //! | `_options.py`, the command reference | run `MUTIRAO_WRITE_COMMANDS=1 cargo test --lib commands_page` |
 //!
-//! The options of one release share a capability. The first of them declares it in `capability.rs`, and lists its flag
-//! under HELLO in `protocol.md`. Word its error text so that it also covers the release's other options.
-//!
-//! If an older worker, lender or backup must not run the job without the option, add an internal need that newer
-//! workers meet (`AS_NEEDS` in `capability.rs`). To let `retry` change an option, add `.retry(HELP)` to its row, and
-//! its key to `RetryOptions` and `Revision`.
+//! If a third-party worker must not run the job without the option, add it to `is_plain_job` in `needs.rs`. To let
+//! `retry` change an option, add `.retry(HELP)` to its row, and its key to `RetryOptions` and `Revision`.
 
 use std::mem::take;
 use std::time::Duration;
 
-use Capability::{BatchRecords, Checkpoints, Dependencies, Preemption, Resources};
 use IdentityPart::{Appended, Frozen};
 use OptionKind::{Batch, Count, Dependency, List, Name, Paths, Size, Switch, Time};
 
 use crate::declaration::declare::FieldValue;
 use crate::{
-    Capability, InvalidInput, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY, MAX_SLOTS,
-    ServiceName, SubmitWith,
+    InvalidInput, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY, MAX_SLOTS, ServiceName,
+    SubmitWith,
 };
 
 /// All options, in the order in which messages list the keys of a job file. New ones go at the end.
@@ -81,50 +74,41 @@ pub static JOB_OPTIONS: &[JobOption] = &[
         Count(1, MAX_SLOTS, |job, count| job.options.needs = take(&mut job.options.needs).with_slots(count)))
         .help("COUNT", "Slots to reserve per job, on one worker; passed to the job as JOB_SLOTS [default: 1]")
         .retry("New number of slots per job")
-        .python("slots")
-        .requires(Resources, |options| options.needs.slots() != 1),
+        .python("slots"),
     option("MEMORY", "memory", Frozen,
         Size(|job, bytes| job.options.needs = take(&mut job.options.needs).with_memory(bytes)))
         .help("SIZE", "Memory to reserve per job, such as 512M or 8G; a command that uses more is stopped")
         .retry("New memory reservation, such as 512M or 8G")
-        .python("memory")
-        .requires(Resources, |options| options.needs.memory().is_some()),
+        .python("memory"),
     option("NEEDS", "needs", Frozen, List("gpu=1", set_named_needs))
         .help("NAME[=COUNT]", "Require a worker started with --has NAME; reserves one unit of a counted resource, or \
             COUNT; can be repeated")
-        .python("needs")
-        .requires(Resources, |options| options.needs.is_large()),
+        .python("needs"),
     option("AFTER", "after", Frozen, Dependency)
         .help("JOB|BATCH", "Start only after this job or batch has succeeded; its outputs become inputs of the new \
-            jobs; can be repeated")
-        .requires(Dependencies, |options| options.after.is_some()),
+            jobs; can be repeated"),
     option("AFTER_ANY", "after-any", Frozen, Dependency)
         .help("JOB|BATCH", "Like --after, but the dependencies may fail; after/NAME.failed lists those that did not \
-            succeed")
-        .requires(BatchRecords, |options| options.after.as_ref().is_some_and(|after| !after.any.is_empty())),
+            succeed"),
     option("CHECKPOINT", "checkpoint", Frozen, Paths(|job, path| job.options.checkpoint = Some(path)))
         .help("PATH", "File or directory to checkpoint; saved when an attempt is stopped and at least every ten \
             minutes, and restored for the next attempt. The command then runs in its own directory. `mutirao each` \
             fills in placeholders; can be repeated")
-        .python("checkpoint")
-        .requires(Checkpoints, |options| options.checkpoint.is_some()),
+        .python("checkpoint"),
     option("STOP_WITHIN_MS", "stop-within", Frozen,
         Time(100, Duration::from_secs(3600), "100 ms to 1 h", |job, time| job.options.stop_within = Some(time)))
         .help("SECONDS", "Time a command has to exit after SIGTERM; capped by the worker's --max-stop-within, normally \
             60 [default: 2, or 10 with --checkpoint]")
-        .python("stop_within")
-        .requires(Checkpoints, |options| options.stop_within.is_some()),
+        .python("stop_within"),
     option("GPU_MEMORY", "gpu-memory", Frozen,
         Size(|job, size| job.options.needs = take(&mut job.options.needs).with_gpu_memory(size)))
         .help("SIZE", "Memory to reserve on a GPU, such as 10G; such jobs can share a GPU, while --needs gpu takes a \
             whole one. It is not enforced")
-        .python("gpu_memory")
-        .requires(Preemption, |options| options.needs.gpu_memory().is_some()),
+        .python("gpu_memory"),
     option("PREEMPTIBLE", "preemptible", Frozen, Switch(|job, is_on| job.options.preemptible = is_on))
         .help("", "Let waiting jobs preempt this one; it gives way to a user who is below their fair share, or to your \
             own job with a higher priority, and later runs again or resumes from its --checkpoint")
-        .python("preemptible")
-        .requires(Preemption, |options| options.preemptible),
+        .python("preemptible"),
 ];
 
 /// A row of [`JOB_OPTIONS`].
@@ -143,15 +127,10 @@ pub struct JobOption {
     pub retry_help: Option<&'static str>,
     /// The keyword of Python's `Executor`, if it has one.
     pub keyword: Option<&'static str>,
-    /// What the master must be capable of, and for which jobs.
-    pub capability: Option<(Capability, Condition)>,
 }
 
 /// Stores an option's value in a job.
 pub type Setter<T, Outcome = ()> = fn(&mut SubmitWith, T) -> Outcome;
-
-/// Tells whether a job uses an option.
-pub type Condition = fn(&JobOptions) -> bool;
 
 /// The type and range of an option's value, and where the value goes.
 #[derive(Clone, Copy)]
@@ -180,7 +159,7 @@ pub enum OptionKind {
 /// How an option enters the texts whose digests are stored: a job's identity, and the key of an interrupted run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum IdentityPart {
-    /// The option is older than this table. The texts have a fixed place for it, and must never change.
+    /// The texts have a fixed place for the option, and must never change.
     Frozen,
     /// `KEY=value` is appended if the option is given, so all other jobs keep their identities.
     Appended,
@@ -189,7 +168,7 @@ pub enum IdentityPart {
 }
 
 const fn option(key: &'static str, flag: &'static str, identity: IdentityPart, kind: OptionKind) -> JobOption {
-    JobOption { key, flag, identity, kind, value_name: "", help: "", retry_help: None, keyword: None, capability: None }
+    JobOption { key, flag, identity, kind, value_name: "", help: "", retry_help: None, keyword: None }
 }
 
 impl JobOption {
@@ -203,10 +182,6 @@ impl JobOption {
 
     const fn python(self, keyword: &'static str) -> JobOption {
         JobOption { keyword: Some(keyword), ..self }
-    }
-
-    const fn requires(self, capability: Capability, condition: Condition) -> JobOption {
-        JobOption { capability: Some((capability, condition)), ..self }
     }
 }
 

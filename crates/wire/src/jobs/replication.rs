@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::declaration::codecs::{AtMost, InRange, UnboundedJson};
-use crate::declaration::declare::{Codec, Flat, MessageText, PlainCodec, Sparse, codec, declare, maybe, sized};
+use crate::declaration::declare::{Flat, MessageText, Sparse, declare, sized};
 use crate::{Address, JobId, JobOptions, JobStatus, Json, MAX_LINE_BYTES, ServerId, ServiceName};
 
 /// The maximum size of the jobs in one `COPY`, in bytes. The rest of the line is enough for the other fields.
@@ -36,8 +36,6 @@ declare! {
         pub session: u64 = "SESSION",
         /// `SEQ`: increases with each request, so that a delayed request can be ignored.
         pub seq: u64 = "SEQ",
-        /// `REVISIONS`: the sender supports the `REVISION` field of jobs.
-        pub knows_revisions: bool = "REVISIONS" as Sparse,
         /// `FORGET`: jobs whose replicas the receiver may drop.
         pub forget: Vec<JobId> = "FORGET" as Sparse,
         /// `JOBS`: the replicated job states.
@@ -52,9 +50,8 @@ declare! {
         pub job_id: JobId = "JOB_ID",
         /// `FROM_BACKUP`: the sender is the job's backup, and the receiver is its primary.
         pub from_backup: bool = "FROM_BACKUP" as Sparse,
-        /// `SPEC`: the job's description, omitted if the receiver is known to have it. It is sent as `SPEC_2` if the
-        /// job has an option that version 0.1 would ignore, so that such a master never stores the job.
-        pub spec: Option<CopiedSpec> = "SPEC" | "SPEC_2" as VersionedSpec,
+        /// `SPEC`: the job's description, omitted if the receiver is known to have it.
+        pub spec: Option<CopiedSpec> = "SPEC",
         /// `REVISION`, if `RETRY` has changed the job.
         pub revision: Option<crate::Revision> = "REVISION",
         /// `LAB_ONLY`: whether the job is kept from neighbours. The receiver adopts it with a newer revision, whose
@@ -123,32 +120,8 @@ declare! {
         pub indirect: Vec<JobId> = "INDIRECT" as Sparse,
         /// `WANTED`: jobs that the master lost in a restore. Their backup resends them with `SPEC`.
         pub wanted: Vec<JobId> = "WANTED" as Sparse,
-        /// `SPEC_2`: the master supports the `SPEC_2` field of jobs.
-        pub takes_newer: bool = "SPEC_2" as Sparse,
-        /// `REVISIONS`: the master supports the `REVISION` field of jobs.
-        pub knows_revisions: bool = "REVISIONS" as Sparse,
         /// `REFUSED`: why the master cannot store the jobs.
         pub refused: Option<String> = "REFUSED" as MessageText<600>,
-    }
-}
-
-codec! {
-    /// Encodes a job's description as `SPEC`, or as `SPEC_2` if version 0.1 must not read it.
-    VersionedSpec for Option<CopiedSpec> {
-        schema(<PlainCodec as Codec<Option<CopiedSpec>>>::SCHEMA)
-        read(parts, key) { Ok(maybe(parts, key)?.or(maybe(parts, "SPEC_2")?)) }
-        write(spec, key, object) {
-            let key = if spec.as_ref().is_some_and(CopiedSpec::has_newer_option) { "SPEC_2" } else { key };
-            <PlainCodec as Codec<Option<CopiedSpec>>>::write(spec, key, object)
-        }
-    }
-}
-
-impl CopiedSpec {
-    /// Whether the job has an option that version 0.1 does not support; see [`crate::Capability`].
-    #[doc(hidden)]
-    pub fn has_newer_option(&self) -> bool {
-        crate::Capability::required_by(Some(self.timeout), Some(&self.options)).is_some()
     }
 }
 

@@ -17,9 +17,6 @@ pub const TLS_ONLY: &str = "this node serves this only over TLS";
 /// The prefix of the error message from a worker that cannot check tokens. Other releases send and match this text, so
 /// it must not change.
 pub const NO_SECRET: &str = "this worker has no secret";
-/// The prefix of the error message for a token whose claims a node cannot read. Other releases send this text, so it
-/// must not change.
-pub const UNREADABLE_TOKEN: &str = "the token is incomplete or was not made by mutirao";
 /// The prefix of the `REASON` text of an app instance that has no worker. Other releases send and match this text, so
 /// it must not change.
 pub const UNPLACED: &str = "no worker takes it: ";
@@ -196,11 +193,6 @@ pub fn demands_tls(error: &ErrorAnswer) -> bool {
 /// Whether an error comes from a worker that cannot check any token.
 pub fn lacks_secret(error: &ErrorAnswer) -> bool {
     error.detail.starts_with(NO_SECRET)
-}
-
-/// Whether an error comes from a node that cannot read the claims of the token, such as its role.
-pub fn cannot_read_token(error: &ErrorAnswer) -> bool {
-    error.detail.starts_with(UNREADABLE_TOKEN)
 }
 
 /// The text before the first `end`, or all of `text` if there is none.

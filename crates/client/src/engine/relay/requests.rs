@@ -5,7 +5,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use mutirao_wire::{Capability, ErrorCode, JobId, JobRef, MAX_LINE_BYTES, RequestId};
+use mutirao_wire::{ErrorCode, JobId, JobRef, MAX_LINE_BYTES, RequestId};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
@@ -119,8 +119,6 @@ pub(super) struct RelayedRequests {
     /// When the master began refusing requests with retryable errors, and its reason. Any other answer to a `SUBMIT`
     /// clears this. The reason becomes `None` once it has been reported to the program.
     refusal: Option<(Instant, Option<String>)>,
-    /// The greatest capability that any job has required.
-    pub(super) required: Option<Capability>,
 }
 
 impl RelayedRequests {
@@ -157,9 +155,6 @@ impl RelayedRequests {
             && let Some(key) = &head.key
         {
             self.pending.remove(key);
-        }
-        if let Ok(message) = mutirao_wire::decode(line.trim_ascii_end()) {
-            self.required = self.required.max(message.body.required_capability());
         }
         self.count += 1;
         self.unsent.push_back(head.id.clone());

@@ -11,7 +11,6 @@ use std::time::Instant;
 use std::{io, thread};
 
 use mutirao_transport::blocking::is_timeout;
-use mutirao_wire::Capability;
 use mutirao_wire::cause::upgrade_legacy_answer;
 use serde_json::Value;
 
@@ -27,12 +26,6 @@ pub(super) struct RelaySession {
 }
 
 impl RelaySession {
-    /// A capability that this session's jobs require and its master lacks. That master is then sent nothing.
-    fn missing_capability(&self) -> Option<Capability> {
-        // The relay's connections already require `BatchRecords`, which includes the earlier capabilities.
-        self.requests.required.filter(|it| *it > Capability::BatchRecords && self.master.lacks(*it))
-    }
-
     /// A new connection to this session's master, unless that is unavailable.
     pub(super) fn connected_master(&self) -> Option<Connection> {
         self.is_connected.then(|| self.master.pinned_to(self.master.address()))
@@ -68,9 +61,7 @@ impl RelaySessions {
 
     /// Sends the requests that are due. If a write fails, the reader thread notices the closed connection.
     pub(super) fn send(&mut self) {
-        for session in
-            self.all.iter_mut().filter(|session| session.is_connected && session.missing_capability().is_none())
-        {
+        for session in self.all.iter_mut().filter(|session| session.is_connected) {
             let bytes = session.requests.take_due();
             session.is_connected = bytes.is_empty() || session.master.write(&bytes).is_ok();
         }
@@ -97,13 +88,10 @@ impl SharedRelay {
     }
 
     /// Forwards the master's answers, and reconnects whenever the connection is lost. Returns only if the master
-    /// refuses this client, or is too old for its jobs.
+    /// refuses this client.
     fn run_session(self: &Arc<SharedRelay>, index: usize, template: &Connection) -> ConnectionError {
         loop {
             self.forward_answers(index, template);
-            if let Some(capability) = locked(&self.sessions).all[index].missing_capability() {
-                return ConnectionError::OlderMaster(template.address().clone(), capability.flag_and_options().1);
-            }
             locked(&self.sessions).all[index].is_connected = false;
             locked(&self.sessions).all[index].master.disconnect();
             let lost_at = Instant::now();
@@ -111,10 +99,7 @@ impl SharedRelay {
             let mut master = template.pinned_to(template.address());
             thread::sleep(RETRY_INTERVAL / 10);
             while let Err(error) = master.connect() {
-                if matches!(
-                    error,
-                    ConnectionError::Login(..) | ConnectionError::Unencrypted(_) | ConnectionError::OlderMaster(..)
-                ) {
+                if matches!(error, ConnectionError::Login(..) | ConnectionError::Unencrypted(_)) {
                     return error;
                 }
                 let began = Instant::now();
@@ -213,9 +198,6 @@ impl SharedRelay {
             }
             let mut lines = Vec::new();
             let mut sessions = locked(&self.sessions);
-            if sessions.all[index].missing_capability().is_some() {
-                return;
-            }
             let RelaySession { master, requests, is_connected } = &mut sessions.all[index];
             let outcome = master.read_available(&mut lines);
             *is_connected = outcome.is_ok();

@@ -59,7 +59,8 @@ fn a_revision_is_rewritten_until_durable_and_the_old_files_are_kept_until_then()
     harness.written();
     let mut restarted = QueueHarness::durable();
     restarted.queue.restore(stored(number, spec.clone(), state.clone(), SECOND, SECOND), restarted.now);
-    assert_eq!(restarted.queue.revision(number), harness.queue.revision(number));
+    let revision = |queue: &Queue| queue.table.get(number).unwrap().revision();
+    assert_eq!(revision(&restarted.queue), revision(&harness.queue));
     assert_eq!(Vec::from_iter(harness.queue.jobs().file_sets()), [&name("new")]);
 }
 

@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::cluster::nodes::HELLO_FLAGS;
 use crate::declaration::declare::Declared;
 use crate::declaration::parts::{FieldError, JsonParts};
-use crate::jobs::capability::HELLO_FLAGS;
 use crate::*;
 
 const PROTOCOL: &str = include_str!("../../../../../protocol.md");
@@ -31,9 +31,9 @@ const fn of<T: Declared>() -> Message {
     Message { keys: T::KEYS, read: |parts| T::read(parts).map(drop) }
 }
 
-/// The capability flags, which `HelloAnswer` reads as part of its dialects.
-const CAPABILITIES: Message = Message { keys: &CAPABILITY_KEYS, ..of::<HelloAnswer>() };
-const CAPABILITY_KEYS: [&str; HELLO_FLAGS.len()] = {
+/// The constant flags, which `HelloAnswer` writes after its dialects.
+const FLAGS: Message = Message { keys: &FLAG_KEYS, ..of::<HelloAnswer>() };
+const FLAG_KEYS: [&str; HELLO_FLAGS.len()] = {
     let mut keys = [""; HELLO_FLAGS.len()];
     let mut at = 0;
     while at < keys.len() {
@@ -61,7 +61,7 @@ const PROTOCOL_TABLES: &[ManualTable] = &[
     ("### CALL", 0, &[of::<Call>()], &[]),
     ("### CALL", 1, &[of::<CallAnswer>()], &[]),
     ("## Native workers", 1, &[of::<WorkerWelcome>(), of::<Terms>()], &["TASK", "RESPONSE"]),
-    ("### HELLO", 0, &[of::<HelloAnswer>(), CAPABILITIES, of::<Presence>(), of::<LoadReport>()], &["SERVICES"]),
+    ("### HELLO", 0, &[of::<HelloAnswer>(), FLAGS, of::<Presence>(), of::<LoadReport>()], &["SERVICES"]),
     ("### NODES", 0, &[of::<NodesAnswer>()], &[]),
     ("### NODES", 1, &[of::<NodeEntry>(), of::<LoadReport>(), of::<node_notes::NodeNotes>()], &["GROUP_ID", "LEADS"]),
     ("### WORKERS", 0, &[of::<WorkerView>()], &["HAS"]),
