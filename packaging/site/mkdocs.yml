@@ -144,7 +144,6 @@ nav:
       - protocol/examples.md
       - protocol/auth.md
       - protocol/causes.md
-      - protocol/older-nodes.md
       - Jobs:
           - protocol/jobs.md
           - protocol/gpus.md

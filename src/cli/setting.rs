@@ -58,8 +58,7 @@ pub(crate) fn run(command: SettingsCommand) -> u8 {
     request.ask_group(Body::Settings(Box::new(query)), |answer| listing(&answer))
 }
 
-/// Parses a setting's value as a number with a unit, as JSON, or else as a string. Units are converted here because
-/// older nodes do not understand them.
+/// Parses a setting's value as a number with a unit, as JSON, or else as a string.
 fn value(name: &str, text: &str) -> Json {
     match (text, SettingName::parse(name).and_then(|name| name.with_unit(text))) {
         ("default", _) => Json::null(),

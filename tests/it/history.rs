@@ -112,11 +112,11 @@ fn a_search_merges_the_masters_and_names_a_frozen_and_a_killed_one() {
 }
 
 #[test]
-fn an_old_peer_is_named_and_bad_filters_are_refused() {
-    let unknown = json!({"TASK": "HISTORY", "RESPONSE": "ERROR", "ERROR": "UNKNOWN_TASK"});
-    let old = FakePeer::native(&json!([]), move |_: &Value| Some(unknown.clone()));
-    let master = peer_of(&old.address());
-    wait_until("its error", || history(&master, &[])[1].contains("too old"));
+fn a_refusing_peer_is_named_and_bad_filters_are_refused() {
+    let unknown = json!({"TASK": "HISTORY", "RESPONSE": "ERROR", "ERROR": "UNKNOWN_TASK", "DETAIL": "no history"});
+    let peer = FakePeer::native(&json!([]), move |_: &Value| Some(unknown.clone()));
+    let master = peer_of(&peer.address());
+    wait_until("its error", || history(&master, &[])[1].contains("no history"));
     for key in ["KIND", "STATE", "LIMIT", "BEFORE", "SINCE"] {
         let answer = master.ask(&json!({"TASK": "HISTORY", key: "x"}));
         assert!(answer["ERROR"] == "BAD_FIELD" && answer["DETAIL"].to_string().contains(key), "{answer}");

@@ -12,7 +12,7 @@ use super::{Claims, Secret, TokenError, TokenRequest, TokenRole, UserClaims, use
 
 const ROLE: &str = "neighbour";
 
-/// The role in tokens issued to the labs of a circle. It is a separate role so that older masters reject these tokens.
+/// The role in tokens issued to the labs of a circle.
 /// If it were only an extra claim, they would ignore it, and give the lab the rights of an invited neighbour.
 const CIRCLE_ROLE: &str = "circle";
 
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_circle_member_is_a_sandboxed_neighbour_with_a_role_that_older_masters_refuse() {
+    fn a_circle_member_is_a_sandboxed_neighbour_with_a_role_of_its_own() {
         let authority = authority();
         let request = TokenRequest { subject: Some("rui@physics".into()), ..TokenRequest::new(TokenRole::Client) };
         let sign = |circle| authority.secret().unwrap().sign_for_circle(&request.claims(0).unwrap(), circle).unwrap();

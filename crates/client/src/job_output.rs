@@ -37,9 +37,6 @@ const MAX_DROPPED_BYTES: u64 = 1 << 53;
 
 const STREAMS: [Stream; 2] = [Stream::Out, Stream::Err];
 
-/// The most output that a job can stream if its worker or its master runs version 0.1.
-const LEGACY_OUTPUT_LIMIT: u64 = 4 << 20;
-
 /// How the caller follows a job, which decides what counts as a fault of its output.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Following {
@@ -106,8 +103,8 @@ struct Attempt {
     number: u32,
     /// The offset of the next byte that is needed.
     offset: u64,
-    /// The number of bytes that arrived without an offset, from nodes of version 0.1.
-    legacy_bytes: u64,
+    /// The number of bytes that arrived without an offset: notices, and output of third-party workers.
+    unplaced_bytes: u64,
     chunks: ChunkFlow,
     /// The chunks that wait behind a gap.
     held: Vec<JobOutput>,
@@ -127,12 +124,12 @@ enum ChunkFlow {
 impl Attempt {
     /// Whether the streams' positions are exact, so that a report can continue from them.
     fn has_positions(&self) -> bool {
-        self.chunks != ChunkFlow::Broken && self.legacy_bytes == 0
+        self.chunks != ChunkFlow::Broken && self.unplaced_bytes == 0
     }
 
     /// The number of bytes that have arrived or were given up.
     fn length(&self) -> u64 {
-        self.offset.max(self.legacy_bytes)
+        self.offset.max(self.unplaced_bytes)
     }
 }
 
@@ -147,8 +144,6 @@ struct Faults {
     lost_attempt: Option<(u32, u64)>,
     /// Whether output of an earlier attempt was written that the current one has not repeated.
     is_mixed: bool,
-    /// Whether a node replaced bytes that are not UTF-8.
-    is_altered: bool,
     write_error: Option<io::Error>,
 }
 
@@ -255,10 +250,8 @@ impl OutputWriter {
     /// Accepts a chunk, or holds it behind a gap.
     fn receive(&mut self, chunk: &JobOutput) {
         self.switch_attempt(chunk.attempt);
-        self.faults.is_altered |= chunk.altered;
         let Some(at) = chunk.at else {
-            self.faults.is_altered |= chunk.data.windows(3).any(|bytes| bytes == "\u{fffd}".as_bytes());
-            self.attempt.legacy_bytes += chunk.data.len() as u64;
+            self.attempt.unplaced_bytes += chunk.data.len() as u64;
             self.faults.is_mixed |= !self.streams[index(chunk.stream)].accept(&chunk.data);
             return;
         };
@@ -393,7 +386,7 @@ impl OutputWriter {
     }
 
     fn problems(&self) -> Vec<String> {
-        let Faults { missing, lost_attempt, is_mixed, is_altered, write_error, .. } = &self.faults;
+        let Faults { missing, lost_attempt, is_mixed, write_error, .. } = &self.faults;
         let mut problems = Vec::new();
         if let (Some((lost, bytes)), true) = (lost_attempt, is_mixed) {
             problems.push(format!(
@@ -404,12 +397,6 @@ impl OutputWriter {
         }
         if *missing > 0 {
             problems.push(format!("{missing} bytes of the output are missing"));
-        }
-        if *is_altered {
-            problems.push("a node of version 0.1 replaced bytes of the output that are not UTF-8".to_owned());
-        }
-        if self.attempt.legacy_bytes >= LEGACY_OUTPUT_LIMIT && *missing == 0 {
-            problems.push("a node of version 0.1 cut the output after 4 MiB".to_owned());
         }
         problems.extend(write_error.as_ref().map(|error| format!("cannot write the output: {error}")));
         problems
@@ -504,11 +491,11 @@ mod tests {
     }
 
     #[test]
-    fn output_lost_by_nodes_of_version_0_1_is_reported() {
-        let old = |data: &str| shown(writer(Following::NewJob), &[chunk(1, None, data)], 1, data.len() as u64).1;
-        assert_eq!(old("plain"), "");
-        assert!(old("S\u{fffd}o").contains("not UTF-8"));
-        assert!(old(&"x".repeat(4 << 20)).contains("cut the output after 4 MiB"));
+    fn output_without_offsets_is_shown_and_counted() {
+        assert_eq!(
+            shown(writer(Following::NewJob), &[chunk(1, None, "plain")], 1, 5),
+            ("plain".to_owned(), String::new())
+        );
         assert_eq!(
             shown(writer(Following::NewJob), &[chunk(1, None, "ab")], 1, 5).1,
             "3 bytes of the output are missing"

@@ -7,6 +7,7 @@ use mutirao_wire::FailingAnswer;
 use mutirao_wire::accounting::AccountingAnswer;
 use mutirao_wire::apps::{AppChanged, AppLines, AppsAnswer};
 use mutirao_wire::batch::BatchAnswer;
+use mutirao_wire::credit::TotalsAnswer;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer};
 use mutirao_wire::facts::ListedResources;
 use mutirao_wire::guests::GuestsAnswer;
@@ -45,7 +46,8 @@ answers! {
     LeasesAnswer: LeasesAnswer, LoadAnswer: LoadAnswer, LoansAnswer: LoansAnswer, MembersDone: MembersDone, NodesAnswer: NodesAnswer,
     SettingsAnswer: SettingsAnswer, WhyAnswer: WhyAnswer, WorkersAnswer: WorkersAnswer, AuthAnswer: AuthAnswer,
     HelloAnswer: HelloAnswer, RecordsAnswer: RecordsAnswer, BatchesAnswer: BatchesAnswer, QueuesAnswer: QueuesAnswer,
-    BroadcastAnswer: BroadcastAnswer, HistoryAnswer: HistoryAnswer, ControlAnswer: ControlAnswer
+    BroadcastAnswer: BroadcastAnswer, HistoryAnswer: HistoryAnswer, ControlAnswer: ControlAnswer,
+    TotalsAnswer: TotalsAnswer
 }
 
 /// An answer that is one page of a list.

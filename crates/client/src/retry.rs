@@ -17,7 +17,7 @@ impl Client {
     /// Requeues a failed or buried job under the same id. A cancelled job can be requeued too, if the options allow it.
     ///
     /// Each of `inputs` replaces the job's input with the same path, or is added if there is none. The other inputs are
-    /// unchanged. A master that is too old for changes refuses them, and leaves the job as it is.
+    /// unchanged.
     pub fn retry(&mut self, job: &JobId, options: &RetryOptions, inputs: &[&Path]) -> Result<JobView, AskError> {
         let paths = Vec::from_iter(inputs.iter().map(PathBuf::from));
         let none = Exclusions::new(&[], None).map_err(AskError::Files)?;

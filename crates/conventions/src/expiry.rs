@@ -31,9 +31,7 @@ pub fn urgency(lifetime: &CredentialLifetime, now: u64) -> ExpiryUrgency {
 /// Explains how to renew the credential.
 pub fn remedy(lifetime: &CredentialLifetime) -> &'static str {
     match lifetime.kind {
-        CredentialKind::Token => {
-            "write a new token from `mutirao admin token` to its token file; only workers of older versions need a restart"
-        }
+        CredentialKind::Token => "write a new token from `mutirao admin token` to its token file",
         CredentialKind::Certificate => {
             "replace its certificate and key, for example by removing them and running `mutirao admin cert`; it needs no restart"
         }

@@ -173,7 +173,10 @@ fn stuck_job(record: &JobRecord) -> Option<(String, OperatorAlert)> {
             format!("No worker offers {service}, so its jobs wait"),
             "Start a worker that offers this service, or cancel the job",
         ),
-        Cause::TooOld => (format!("A job of {service} needs a newer worker"), "Upgrade a worker, or cancel the job"),
+        Cause::TooOld => (
+            format!("A job of {service} has options that no worker supports"),
+            "Start a mutirao worker, or cancel the job",
+        ),
         _ => {
             let sent = record.sent_codes.unmet.as_deref();
             let needs = quote(sent.or_else(|| for_display::unmet_needs(job.reason.as_deref()?))?, 100);

@@ -1,8 +1,8 @@
 //! Polls each master for its statistics, using the same request types (tasks) as any client.
 //!
 //! A polling round is a chain of requests: [`ClusterCollector::begin`] returns the first, and
-//! [`ClusterCollector::on_answer`] each later one. If an older master does not support a task, only that task's
-//! statistics are missing. Times are durations since 1970.
+//! [`ClusterCollector::on_answer`] each later one. If a master refuses a task, only that task's statistics are
+//! missing. Times are durations since 1970.
 
 use std::time::Duration;
 

@@ -297,7 +297,7 @@ mod tests {
         decode(line.as_bytes()).expect(&line).body
     }
 
-    /// Simulates a polling round at time `second`. If `totals` is empty, the master answers like version 0.1.
+    /// Simulates a polling round at time `second`. If `totals` is empty, the master reports none.
     fn round(collector: &mut ClusterCollector, master: &str, [workers, loans, totals]: [&str; 3], second: u64) {
         let master = ServerId::new(master).unwrap();
         let mut next = collector.begin(&master);

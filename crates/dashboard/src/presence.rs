@@ -93,7 +93,7 @@ impl LabMember {
     /// The member's version for display. `None` before the first contact.
     pub fn shown_version(&self) -> Option<&str> {
         self.seen?;
-        Some(if self.version.is_empty() { "0.3.0 or older" } else { &self.version })
+        Some(if self.version.is_empty() { "unknown" } else { &self.version })
     }
 }
 
@@ -186,7 +186,7 @@ impl LabPresence {
             master.native && master.status == "ALIVE" && (!master.reason.is_empty() || master.unlisted > 0)
         };
         // The member's worker was not found. That proves nothing if a master's list is incomplete, or if the member
-        // runs version 0.3.0, which does not report its worker's id and may have renamed the worker. In those cases,
+        // has reported neither its version nor its worker's id. In those cases,
         // the member is absent only if its machine is silent.
         let would_be_found = !member.version.is_empty() && !state.masters.values().any(may_have_more);
         would_be_found || self.is_silent(member)

@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::apps::{AppView, AppsQuery};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery};
@@ -16,8 +16,8 @@ use mutirao_wire::expiry::{CredentialLifetime, ExpiryQuery};
 use mutirao_wire::guests::{GuestsAnswer, GuestsQuery};
 use mutirao_wire::shared::{KeyPage, Keys, RUN_PREFIX, Read, SCHEDULE_PREFIX, TAG_PREFIX, Version};
 use mutirao_wire::{
-    BatchView, Body, DRAIN_PREFIX, ElectAnswer, ErrorCode, FailingQuery, FailingWorker, JobRecord, JobStatus,
-    NamesQuery, QueueView, RecordsQuery, ServiceName, StatsAnswer, literal,
+    BatchView, Body, DRAIN_PREFIX, ElectAnswer, FailingQuery, FailingWorker, JobRecord, JobStatus, NamesQuery,
+    QueueView, RecordsQuery, ServiceName, StatsAnswer, literal,
 };
 use serde_json::Value;
 
@@ -60,8 +60,6 @@ pub(super) struct MasterSurvey {
     partial: SurveyFindings,
     /// The remaining requests. The first one is awaiting its answer.
     requests: VecDeque<Body>,
-    /// Tasks that the master is too old to know. They are not sent again, because each would add to its error count.
-    unknown: SortedSet<String>,
     is_own: bool,
     due: Duration,
 }
@@ -98,7 +96,6 @@ impl MasterSurvey {
     pub(super) fn on_answer(&mut self, answer: Option<Body>) -> Option<Body> {
         let request = self.requests.pop_front()?;
         let Some(answer) = answer else {
-            // Also forget which tasks were unsupported, because the master may restart with a newer version.
             *self = MasterSurvey { findings: std::mem::take(&mut self.findings), ..MasterSurvey::default() };
             return None;
         };
@@ -111,7 +108,6 @@ impl MasterSurvey {
     }
 
     fn next_request(&mut self) -> Option<Body> {
-        self.requests.retain(|request| !self.unknown.contains(request.task()));
         if self.requests.is_empty() {
             let last = std::mem::replace(&mut self.findings, std::mem::take(&mut self.partial));
             self.findings.apps = self.findings.apps.take().or(last.apps);
@@ -166,9 +162,6 @@ impl MasterSurvey {
                     fields.insert("RESULT".to_owned(), last["RESULT"].clone());
                 }
                 found.records.insert(entry.key, (entry.version, record));
-            }
-            (request, Body::Error(error)) if error.code == ErrorCode::UnknownTask => {
-                self.unknown.insert(request.task().to_owned());
             }
             _ => {}
         }

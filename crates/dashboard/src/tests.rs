@@ -221,14 +221,6 @@ fn an_election_raises_no_alert_and_apps_are_not_queried_without_a_majority() {
 }
 
 #[test]
-fn an_older_master_is_asked_only_once_for_what_it_does_not_know() {
-    let cluster = &mut MockCluster::of(json!({}));
-    cluster.poll();
-    assert_eq!(cluster.poll().totals.alive, 3);
-    assert_eq!(cluster.asked.iter().filter(|asked| *asked == "b BATCHES").count(), 1);
-}
-
-#[test]
 fn a_lost_worker_stays_until_it_is_back_or_replaced() {
     let loss = (60, "WORKER_LOST", "w", "ana: no message for 10.0 s");
     let cluster =
@@ -320,7 +312,7 @@ fn a_member_of_a_lab_is_absent_if_no_living_master_has_its_worker() {
         cluster.alerts(),
         [
             "In this lab, crashed and off are absent | doctor",
-            "In this lab, old has version 0.3.0 or older, and this master has 1 | doctor"
+            "In this lab, old has version unknown, and this master has 1 | doctor"
         ]
     );
     let ClusterState { workers, totals, .. } = cluster.poll();

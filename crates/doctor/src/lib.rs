@@ -118,7 +118,7 @@ impl Doctor {
             .with_credentials(Credentials { login: None, ..credentials::current() })
     }
 
-    /// Checks a node's disk. Reports nothing if the node has no storage or is too old to support the query.
+    /// Checks a node's disk. Reports nothing if the node has no storage.
     fn check_disk(&self, at: &Address) {
         let question = Body::Disk(Box::new(DiskQuery { disk: true }));
         let answer = ask::ask(&mut self.connect_without_token(at), question, Duration::ZERO);
@@ -137,8 +137,7 @@ impl Doctor {
         self.connect_with_token().post::<Value>(&url, &json!({})).ok().map(|answer| answer.to_string())
     }
 
-    /// Runs the checks that need the user's token, on the target or its `peer`. A check reports nothing if the node is
-    /// too old to support its query.
+    /// Runs the checks that need the user's token, on the target or its `peer`.
     fn check_with_token(&self, peer: Option<&NodeEntry>) {
         let at = peer.map_or(&self.target, |peer| &peer.address);
         let ask = |question| self.query(peer, question).and_then(|line| body(&line));

@@ -69,9 +69,9 @@ pub struct AdmissionRequest {
     pub accepts_connection: bool,
     /// The sender's addresses, if it is a master.
     pub addresses: Vec<String>,
-    /// False if the sender runs a release that does not support circles.
+    /// Always true, like `knows_users`. Neither is read here, but admission also works with masters of other protocol
+    /// numbers, which withhold circles and users without them.
     pub knows_circles: bool,
-    /// False if the sender runs a release that does not know the role `user`.
     pub knows_users: bool,
     pub circle: Option<CircleGreeting>,
 }
@@ -211,8 +211,6 @@ fn admit(
     for name in if is_master { &["ca.pem", "ca.key", "secret"][..] } else { &["ca.pem"] } {
         files.insert((*name).to_owned(), home.read(name)?);
     }
-    // An older release could not read a roster with users, and would then miss revocations and new secrets.
-    roster.members.retain(|_, member| request.knows_users || member.role != MemberRole::User);
     Ok(Ok(AdmissionAnswer {
         master: home.load::<MemberProfile>()?.id(),
         lab: roster.name.clone(),
@@ -222,8 +220,7 @@ fn admit(
         slurm: None,
         files,
         clone_status: request.machine_id.as_ref().map(|machine_id| clones::record_request(&id, machine_id, now)),
-        // Hide circle members from an older release, which would mistake them for invited neighbours.
-        roster: is_master.then(|| if request.knows_circles { roster } else { roster.without_circles() }),
+        roster: is_master.then_some(roster),
         circles: is_master.then(|| home.load()).transpose()?,
         circle: None,
         member: Some(id),
@@ -365,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_stays_sandboxed_after_renewals_and_is_hidden_from_older_masters() {
+    fn a_user_stays_sandboxed_after_renewals_and_is_known_to_other_masters() {
         let (_dir, home) = lab(MemberRole::User, 1);
         for now in [0, 1000 * DAY] {
             let mut files = join(&home, "a", now).unwrap().files;
@@ -384,10 +381,7 @@ mod tests {
         };
         home.save(&IssuedInvitations { invitations: [(fingerprint(b"open"), invitation)].into_iter().collect() })
             .unwrap();
-        assert_eq!(join(&home, "b", 0).unwrap().roster.unwrap().members.len(), 1);
-        let request =
-            AdmissionRequest { proof: MemberProof::new("b", b"abc"), knows_users: true, ..AdmissionRequest::default() };
-        assert_eq!(admit(&home, &request, &[], 0).unwrap().unwrap().roster.unwrap().members.len(), 2);
+        assert_eq!(join(&home, "b", 0).unwrap().roster.unwrap().members.len(), 2);
     }
 
     /// The sandboxed user that a worker's two tokens name.

@@ -23,7 +23,7 @@ const STORE_AFTER_IDLE_SECS: u64 = 10;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MachineInfo {
-    /// The program's version. Empty for 0.3.0, which does not report it.
+    /// The program's version. Empty if the member has not reported it.
     pub version: String,
     /// The id of the machine's worker. Empty if it has none or does not report it.
     pub worker: String,

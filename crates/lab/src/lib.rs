@@ -40,7 +40,7 @@ pub type LabResult<T> = Result<T, Box<dyn std::error::Error>>;
 /// Why a member could not obtain its credentials.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum CredentialError {
-    /// The membership is permanently revoked. Members on version 0.3.0 match this message, so it must not change.
+    /// The membership is permanently revoked.
     #[error("the lab has revoked this membership; joining again needs a new invitation")]
     Revoked,
     /// A master of the lab refused the request for another reason.

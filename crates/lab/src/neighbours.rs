@@ -1,8 +1,7 @@
 //! Ensures that two labs form only one pair of neighbours, regardless of who invited whom and how often.
 //!
 //! In a roster, a lab that connects to this one is a member, and a lab that this one connects to is an inviter. The CA
-//! fingerprint shows when both are the same lab. A lab on release 0.3.0 does not prove its fingerprint, so such labs
-//! are matched by name.
+//! fingerprint shows when both are the same lab. A stored member without a fingerprint is matched by name.
 
 use crate::LabResult;
 use crate::admission::AdmissionRequest;
@@ -113,8 +112,6 @@ impl LabRoster {
                 return Err(already_neighbours_message(known));
             }
             self.unpair(lab);
-        } else if self.inviters.keys().any(|lab| self.outbound_name(lab) == Some(name)) {
-            return Err(already_neighbours_message(name));
         }
         // A neighbour may share its name with a client or a machine, so only other neighbours conflict.
         let is_taken = self.names().any(|known| known == (name, MemberRole::Neighbour));
@@ -123,8 +120,8 @@ impl LabRoster {
 
     /// The fingerprint of a member's lab, if the member is a neighbour.
     pub(crate) fn lab_of<'a>(&'a self, member: &'a RosterMember) -> Option<&'a String> {
-        // A lab on release 0.3.0 proves no fingerprint, so find it among the inviters by name. That release appended a
-        // number to an inviter's name if a member had the same name.
+        // Rosters stored by 0.3.0 have no fingerprints, so find the lab among the inviters by name. An inviter's name
+        // there has a number appended if a member had the same name.
         let has_same_name = |name: &str| name == member.name || name == numbered(&member.name, 2);
         if member.is_unknown_lab() && !member.revoked {
             return self.inviters.keys().find(|lab| self.outbound_name(lab).is_some_and(has_same_name));

@@ -144,9 +144,7 @@ pub fn leave(home: &LabHome, role: MemberRole) -> LabResult<()> {
         {
             Err(CredentialError::Revoked) => return Ok(()),
             Err(error) => Err(error.to_string()),
-            Ok(_) => {
-                Err("the master runs an earlier release, which does not support requests to leave the lab".to_owned())
-            }
+            Ok(_) => Err("the master has ignored the request to leave the lab".to_owned()),
         };
     }
     outcome?;

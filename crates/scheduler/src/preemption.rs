@@ -230,7 +230,7 @@ impl<'a> Arbiter<'a> {
         for (master, request, share) in slots.into_iter().flat_map(SlotLoans::lab_requests) {
             let is_gpus = request.needs.gpu_count() > 0;
             let slots_there = WHOLE * u64::from(share.slots);
-            // An older master says only how many slots its user has. Each of them may come with a GPU.
+            // If the master says only how many slots its user has, each of them may come with a GPU.
             let there = if is_gpus { share.milli_gpus.map_or(slots_there, u64::from) } else { slots_there };
             claims.push(Claim {
                 job: None,

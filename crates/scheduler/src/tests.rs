@@ -63,7 +63,7 @@ impl Bench {
         }
     }
 
-    /// Creates a master with the worker `w`. `has` is its reported resources, or null for an older worker.
+    /// Creates a master with the worker `w`. `has` is its reported resources, or null if it reports none.
     fn new(slots: u32, has: &Value) -> Bench {
         let mut bench = Bench::without_workers();
         bench.join(WORKER, "w", slots, has);

@@ -42,8 +42,8 @@ pub enum WaitReason<'a> {
     TooLittleMemory { estimate: u64 },
     /// The free slots are reserved for a larger job.
     ReservedForOthers,
-    /// Workers are too old for the job's options.
-    TooOld { is_busy: bool },
+    /// Workers do not support the job's options, because they report no resources.
+    Unsupported { is_busy: bool },
     /// The job must be sandboxed, which the worker `name`, and `more` others, cannot do.
     NoSandbox { name: &'a str, more: usize, is_busy: bool },
     /// No worker has what the job needs.
@@ -256,7 +256,7 @@ impl<'a> Matcher<'a> {
         }
         let reserved_on = self.reservations.worker_of(job).and_then(|key| self.farm.worker(key)).map(FarmWorker::name);
         if offering().all(|worker| worker.resources().is_none()) {
-            Some(WaitReason::TooOld { is_busy: false })
+            Some(WaitReason::Unsupported { is_busy: false })
         } else if !offering().any(|worker| nominal_resources(worker).fits(required.needs)) {
             self.reason_for_sandbox(required, false).or(Some(WaitReason::NeedsUnmet))
         } else if !self.could_take(None, required) {
@@ -265,7 +265,7 @@ impl<'a> Matcher<'a> {
             Some(WaitReason::NeedsInUse { reserved_on })
         } else {
             let mut idle = self.workers_with_slot(required);
-            idle.any(|worker| worker.resources().is_none()).then_some(WaitReason::TooOld { is_busy: true })
+            idle.any(|worker| worker.resources().is_none()).then_some(WaitReason::Unsupported { is_busy: true })
         }
     }
 }

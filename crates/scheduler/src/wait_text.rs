@@ -26,7 +26,7 @@ impl WaitReason<'_> {
             Self::TooLittleTime { is_busy } => busy_or(is_busy, Cause::NoTime),
             Self::DesktopInUse { is_busy, .. } | Self::OnlyBorrowedFree { is_busy } => busy_or(is_busy, Cause::Other),
             Self::FailingWorkers { is_busy } => busy_or(is_busy, Cause::FailsHere),
-            Self::TooOld { is_busy } | Self::NoSandbox { is_busy, .. } => busy_or(is_busy, Cause::TooOld),
+            Self::Unsupported { is_busy } | Self::NoSandbox { is_busy, .. } => busy_or(is_busy, Cause::TooOld),
             Self::NeedsUnmet => Cause::NeedsUnmet,
             Self::NotOffered => Cause::NotOffered,
             Self::NeedsUnavailable | Self::Unavailable(_) => Cause::Other,
@@ -85,13 +85,10 @@ impl Matcher<'_> {
                 bytes_text(estimate)
             ),
             ReservedForOthers => "the free slots are kept for a larger job that is ahead in the queue",
-            TooOld { is_busy: true } => {
-                "the free workers run a version that is too old for its options, and the others are busy"
+            Unsupported { is_busy: true } => "the free workers do not support its options, and the others are busy",
+            Unsupported { is_busy: false } => {
+                &format!("{no_worker} can run it, because those that offer `{service}` do not support its options")
             }
-            TooOld { is_busy: false } => &format!(
-                "{no_worker} can run it, because those that offer `{service}` run a version that is too \
-                 old for its options"
-            ),
             NoSandbox { name, more, is_busy } => {
                 let start = if is_busy {
                     "the workers on which it may run are busy".to_owned()
@@ -101,7 +98,7 @@ impl Matcher<'_> {
                 let others = if more > 0 { format!(" and {more} more") } else { String::new() };
                 &format!(
                     "{start}: its user's commands must be sandboxed, which worker {name}{others} cannot do (that \
-                     needs release 0.7.0 or later, on Linux with Landlock); {TRUST_HINT}"
+                     needs Linux with Landlock); {TRUST_HINT}"
                 )
             }
             NeedsUnmet => {

@@ -29,8 +29,7 @@ use super::{CallCallback, Failure, JobFiles, Report, Workspace, enforce_result_l
 /// connection buffers. Readers send an acknowledgement after each quarter of this amount.
 const MAX_UNACKED: u64 = 256 * 1024;
 
-/// The limit on unacknowledged bytes for threads that must not block because they also serve other runs. It also caps
-/// the output sent to a version 0.1 master, which sends no acknowledgements.
+/// The limit on unacknowledged bytes for threads that must not block because they also serve other runs.
 const MAX_UNACKED_NONBLOCKING: u64 = 4 << 20;
 
 /// Readers that acknowledge nothing for this long are considered gone. This leaves time for a user reading in a pager,
@@ -151,8 +150,6 @@ struct ActiveRunState {
     acked: u64,
     /// Whether further output is dropped.
     drops_output: bool,
-    /// Whether readers were warned that non-UTF-8 bytes are replaced.
-    warned_non_utf8: bool,
     /// Whether output must never pause the thread, because it also serves other runs.
     is_nonblocking: bool,
     /// Number of threads that wait for readers or for a call.
@@ -432,17 +429,16 @@ impl ActiveRun {
 
     /// Reports output, with backpressure from its readers unless the run is [non-blocking](ActiveRun::set_nonblocking).
     pub(super) fn write(&self, stream: Stream, bytes: &[u8]) {
-        match self.run.output {
-            Watch::No => {}
-            Watch::Text => self.report_legacy_text(stream, String::from_utf8_lossy(bytes)),
-            Watch::Bytes => utf8_chunks(bytes, MAX_OUTPUT_BYTES).for_each(|chunk| self.report_chunk(stream, chunk)),
+        if self.run.output.is_wanted() {
+            utf8_chunks(bytes, MAX_OUTPUT_BYTES).for_each(|chunk| self.report_chunk(stream, chunk));
         }
     }
 
     fn report_chunk(&self, stream: Stream, chunk: &[u8]) {
         // Report under the lock, so that positions stay in order and nothing follows the end of the run.
         let mut state = self.state();
-        let waits = !state.is_nonblocking;
+        // A master that asks for text sends no acknowledgements.
+        let waits = !state.is_nonblocking && self.run.output == Watch::Bytes;
         let mut why = "the clients that follow the output are too far behind";
         while waits && state.must_wait() {
             let acked = state.acked;
@@ -471,29 +467,6 @@ impl ActiveRun {
         }
         self.report.printed(self.run.run, stream, chunk.to_vec(), Some(state.reported));
         state.reported += chunk.len() as u64;
-    }
-
-    /// Reports output to a master of version 0.1, which accepts only text and sends no acknowledgements.
-    fn report_legacy_text(&self, stream: Stream, text: std::borrow::Cow<'_, str>) {
-        let mut state = self.state();
-        if state.ended || state.reported >= MAX_UNACKED_NONBLOCKING {
-            return;
-        }
-        let print = |stream, text: &str| {
-            for chunk in utf8_chunks(text.as_bytes(), MAX_OUTPUT_BYTES) {
-                self.report.printed(self.run.run, stream, chunk.to_vec(), None);
-            }
-        };
-        print(stream, &text);
-        state.reported += text.len() as u64;
-        if matches!(text, std::borrow::Cow::Owned(_)) && !std::mem::replace(&mut state.warned_non_utf8, true) {
-            print(Stream::Err, "\n[bytes that are not UTF-8 are replaced, because the master runs version 0.1]\n");
-        }
-        if state.reported >= MAX_UNACKED_NONBLOCKING {
-            let note =
-                format!("\n[more than {} MiB were printed; the rest is not shown]\n", MAX_UNACKED_NONBLOCKING >> 20);
-            print(Stream::Err, &note);
-        }
     }
 
     /// Records a cache miss, and keeps the ticket for storing the result.

@@ -1,10 +1,10 @@
 //! Simulates jobs with resource needs (several slots, memory or GPUs) that compete with a steady stream of small jobs.
 //!
-//! Every sixteenth loan world, starting at seed 5, is a `slots` world with these additions. Some workers act like older
-//! releases that do not support needs. Each job fits on its master's relief worker (which starts after the faults) or,
+//! Every sixteenth loan world, starting at seed 5, is a `slots` world with these additions. Some workers report no
+//! resources, like third-party ones. Each job fits on its master's relief worker (which starts after the faults) or,
 //! if it needs a licence, only on workers of the last master.
 //!
-//! 1. **No worker is overbooked**, no GPU is assigned to two runs, and a worker of an older release never gets a job
+//! 1. **No worker is overbooked**, no GPU is assigned to two runs, and a worker without resources never gets a job
 //!    with needs.
 //! 2. **No job starves.** Small jobs keep all slots busy until every other job has finished, which must happen within
 //!    [`STARVATION_TIMEOUT`] of the last fault. The last master has no small jobs, because its own jobs would take
@@ -187,7 +187,7 @@ impl Oracle for OverbookingOracle {
             return if is_small {
                 Ok(())
             } else {
-                Err(format!("the older worker {worker} runs a job with {needed:?}"))
+                Err(format!("the worker {worker} reports no resources, but runs a job with {needed:?}"))
             };
         };
         let gpus = granted_cards(machine, run.run);

@@ -1,7 +1,7 @@
 //! Simulates batches of short jobs on distant workers, so that masters send jobs ahead.
 //!
-//! Every fourth farm world, and every other slots world without resources, is such a *sweep*. Some of its workers act
-//! like older releases, and a few of its jobs are long. The oracles of `jobs` and `slots` check that no job is lost or
+//! Every fourth farm world, and every other slots world without resources, is such a *sweep*. Some of its workers take
+//! no successors, and a few of its jobs are long. The oracles of `jobs` and `slots` check that no job is lost or
 //! stuck, that no attempt starts twice, and that no worker runs more jobs than it has slots. This module adds:
 //!
 //! 1. **A successor that was returned has not started**, on that worker.
@@ -147,7 +147,7 @@ mod tests {
         let mut plan = scale::plan(size, millis.iter().map(job).collect(), 1);
         plan.programs.retain(|program| !(is_lent && matches!(program, SimProgram::Worker { home: 0, .. })));
         plan.slots = crate::slots::SlotPlan::all_lending(&plan.programs);
-        // The submitter comes last. With it alone, the jobs are a batch, but all workers act like older releases.
+        // The submitter comes last. With it alone, the jobs are a batch, but no worker takes successors.
         plan.takes_successors =
             (if sends_ahead { size.masters } else { plan.programs.len() - 1 }..plan.programs.len()).collect();
         plan.delay_min = Duration::from_millis(20) / size.masters as u32;

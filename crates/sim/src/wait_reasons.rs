@@ -65,14 +65,14 @@ fn is_true(
         WaitReason::NotOffered => workers.is_empty(),
         WaitReason::Unavailable(_) => !workers.is_empty() && serving.count() == 0,
         WaitReason::Busy(counts) => counts.offering == workers.len() as u64 && !workers.iter().any(is_idle),
-        WaitReason::TooOld { is_busy: false } => allowed.filter_map(resources).count() == 0,
+        WaitReason::Unsupported { is_busy: false } => allowed.filter_map(resources).count() == 0,
         WaitReason::NeedsUnmet | WaitReason::NeedsUnavailable => !has_fitting,
         WaitReason::NeedsInUse { .. } => has_fitting && job.needs.is_large(),
         WaitReason::ReservedForOthers => has_fitting && may_reserve,
         WaitReason::OnlyBorrowedFree { .. } => job.is_local && !has_idle,
-        WaitReason::FailingWorkers { .. } | WaitReason::AwaitsComparison(_) | WaitReason::TooOld { is_busy: true } => {
-            !has_idle || may_reserve
-        }
+        WaitReason::FailingWorkers { .. }
+        | WaitReason::AwaitsComparison(_)
+        | WaitReason::Unsupported { is_busy: true } => !has_idle || may_reserve,
         // `Starting` is never a valid reason here: the master has finished dispatching, so a job that could start would
         // have started.
         WaitReason::Starting => false,

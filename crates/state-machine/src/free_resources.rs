@@ -15,7 +15,7 @@ use crate::free_gpus::{FreeGpus, GpuSet};
 /// The free slots, memory and named resources of a worker.
 #[derive(Clone, Copy, Debug)]
 pub struct FreeResources<'a> {
-    /// The worker's total resources. `None` for an older or third-party worker, which can only run jobs without needs.
+    /// The worker's total resources. `None` for a third-party worker, which can only run jobs without needs.
     total: Option<&'a WorkerResources>,
     slots: u32,
     /// The free GPU slots. `None` if the worker has none.

@@ -200,10 +200,7 @@ impl MachineChange {
         home.save(after)?;
         // The token of a new sandboxed user is not valid for the running worker's id, so its jobs could not report.
         let is_locked_out = before.is_up && after.machine_user.is_some() && after.machine_user != before.machine_user;
-        if stops_jobs
-            || is_locked_out
-            || after.uses_sandbox() && !before.uses_sandbox() && waiting::has_legacy_worker(home)
-        {
+        if stops_jobs || is_locked_out {
             waiting::skip_drain(home)?;
         }
         Ok(log_offset)

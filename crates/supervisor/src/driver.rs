@@ -111,9 +111,6 @@ impl SupervisorDriver<'_> {
                 home.write(&ManagedProcess::from_role(node).wanted_file(), &revision)?
             }
             SupervisorAction::RequestStop(process) => home.remove(&process.wanted_file()),
-            SupervisorAction::Postpone { node, revision, reason } => {
-                waiting::write_reason(home, node, &revision, &reason)?
-            }
             SupervisorAction::StartNode { node, revision } => self.start_node(node, &revision)?,
             SupervisorAction::StartStandby => {
                 self.add_child(ManagedProcess::Standby, slurm::standby::start(home, &self.machine, self.cli)?)
@@ -177,7 +174,6 @@ impl SupervisorDriver<'_> {
         Ok(SupervisorInput::Observed(MachineStatus {
             // This call may block on the network, so make it before checking the locks, whose state would otherwise be
             // stale.
-            upgrade_blocker: waiting::upgrade_blocker(home, machine),
             master: status(MemberRole::Master)?,
             worker: status(MemberRole::Worker)?,
             is_master_ready: readiness::is_ready(home, machine, MemberRole::Master)?,

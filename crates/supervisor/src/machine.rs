@@ -26,7 +26,7 @@ pub type OptionValues = SortedMap<String, Vec<String>>;
 const MASTER_DEFAULTS: [(&str, &str); 3] = [("host", "0.0.0.0"), ("job-timeout", "none"), ("keep-for", "30d")];
 
 /// An option and its value, which is stored with each new master. As one of the defaults above, it would also change
-/// masters that were set up by an earlier release.
+/// masters that are already set up.
 pub const NEW_MASTER_OPTION: (&str, &str) = ("max-file-bytes", "1T");
 
 /// Name prefixes of container and virtual machine bridge interfaces, whose addresses are listed last.
@@ -71,11 +71,11 @@ pub struct MachineConfig {
     pub pythons: Vec<String>,
     #[serde(default)]
     pub python_additions: u64,
-    /// Whether jobs get only the variables in `environment`. False on a machine set up by release 0.3.0, whose jobs may
-    /// rely on inheriting other variables.
+    /// Whether jobs get only the variables in `environment`. False if the stored file does not say so, because that
+    /// machine's jobs may rely on inheriting other variables.
     #[serde(rename = "withholds_variables", default)]
     pub only_stored_variables: bool,
-    /// The umask of jobs, taken from the terminal of `up`. `None` in a file from release 0.3.0.
+    /// The umask of jobs, taken from the terminal of `up`. If the stored file has none, the next `up` adds it.
     pub umask: Option<u16>,
     /// The Slurm settings. `None` if the machine has never been started with `--slurm`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -257,8 +257,7 @@ impl MachineConfig {
         self.pythons.extend(new);
     }
 
-    /// A hash of all the configuration that a node must apply. Unless `--env` was used, a supervisor of release 0.3.0
-    /// computes the same hash.
+    /// A hash of all the configuration that a node must apply.
     pub(crate) fn revision(&self, home: &LabHome, node: MemberRole) -> LabResult<String> {
         let own_master = (self.role == MemberRole::Master).then(|| self.bind());
         let parts = (own_master, &self.program, &self.build, self.node_options(node), self.data_dir(home, node));

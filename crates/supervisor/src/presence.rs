@@ -6,7 +6,7 @@ use mutirao_cli_support::credentials;
 use mutirao_dashboard::LabPresence;
 use mutirao_wire::Address;
 
-/// Fetches the member list from a master. It is empty if the master has no lab, is too old, or denies access.
+/// Fetches the member list from a master. It is empty if the master has no lab or denies access.
 pub fn fetch(master: &Address, timeout: Duration) -> LabPresence {
     // Every lab uses TLS, so without certificates this is not a lab.
     if credentials::current().certificates.is_none() {

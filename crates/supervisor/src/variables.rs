@@ -1,8 +1,8 @@
 //! The environment variables of jobs, which are the same whether the lab was started by a terminal, systemd or cron.
 //!
 //! Only allowlisted variables and those that the owner names are stored, because others may contain secrets. A
-//! background worker gets no other variables, unless it was set up by release 0.3.0. The allowlist is also in
-//! `docs/reference/labs.md`.
+//! background worker gets no other variables, unless its stored configuration lets it inherit them. The allowlist is
+//! also in `docs/reference/labs.md`.
 
 use std::env;
 use std::path::Path;
@@ -19,7 +19,7 @@ const ALLOWLIST: &str = "PATH HOME USER LOGNAME SHELL TMPDIR TZ LANG LANGUAGE LC
     CUDA_HOME CUDA_VISIBLE_DEVICES CUDA_DEVICE_ORDER ROCR_VISIBLE_DEVICES HIP_VISIBLE_DEVICES";
 
 /// The variables that describe the user's account. They are always passed on, because every system sets them and
-/// release 0.3.0 did not store them.
+/// a stored configuration may lack them.
 const ACCOUNT_VARIABLES: &[&str] = &["HOME", "USER", "LOGNAME", "SHELL"];
 
 fn allowlisted_env() -> impl Iterator<Item = (String, String)> {
@@ -38,7 +38,7 @@ pub(crate) fn capture(machine: &mut MachineConfig, named: &[(String, String)], k
     if !keep_stored {
         machine.environment.retain(|name, _| machine.named_variables.contains(name));
     }
-    // A configuration without a umask was written by release 0.3.0, so it also lacks some of the allowlisted variables.
+    // A stored configuration without a umask also lacks some of the allowlisted variables.
     if !keep_stored || machine.umask.is_none() {
         machine.umask = Some(mutirao_os::umask());
         for (name, value) in allowlisted_env() {
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     #[cfg(unix)]
-    fn a_legacy_machine_inherits_other_variables_until_the_owner_opts_out() {
+    fn a_machine_that_inherits_other_variables_does_so_until_the_owner_opts_out() {
         let count = |machine: &MachineConfig| {
             let mut command = Command::new("/usr/bin/env");
             apply(&mut command, machine, false);

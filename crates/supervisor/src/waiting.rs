@@ -1,8 +1,7 @@
 //! Reports which jobs are delaying a node's restart.
 //!
 //! `NODE.waiting` contains the pending revision, a space, and a message for the owner. A worker writes this file
-//! itself. A 0.3.0 worker cannot wait for its jobs, so the supervisor asks the masters whether it is busy, and holds
-//! back the new revision while it is.
+//! itself.
 //!
 //! A *revision* is a hash of the node's configuration.
 
@@ -20,9 +19,6 @@ use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::{JobStatus, JobsQuery};
 
 use crate::machine::MachineConfig;
-
-/// The name of the lock that a worker holds to show that it can drain its jobs before restarting.
-pub(crate) const DRAINABLE_LOCK: &str = "patient-worker";
 
 /// While this file exists, a stopping worker does not wait for its jobs.
 pub(crate) const SKIP_DRAIN_FILE: &str = "hurry";
@@ -80,30 +76,4 @@ pub fn running_jobs(home: &LabHome, master: &str, is_selected: &dyn Fn(&str) -> 
 pub(crate) fn worker_id(home: &LabHome, machine: &MachineConfig) -> Option<String> {
     let identity = fs::read(machine.state_dir(home, MemberRole::Worker)?.join("identity.json")).ok()?;
     Some(serde_json::from_slice::<serde_json::Value>(&identity).ok()?["server_id"].as_str()?.to_owned())
-}
-
-pub(crate) fn has_legacy_worker(home: &LabHome) -> bool {
-    home.is_running("worker") && !home.is_running(DRAINABLE_LOCK)
-}
-
-/// Returns why the running nodes must not be upgraded yet, if the worker runs release 0.3.0 and has jobs. The master's
-/// upgrade must wait too: during its restart the worker could fail over to another master, and would then drop its
-/// jobs.
-pub(crate) fn upgrade_blocker(home: &LabHome, machine: &MachineConfig) -> Option<String> {
-    if !has_legacy_worker(home) || home.path(SKIP_DRAIN_FILE).exists() {
-        return None;
-    }
-    let own = worker_id(home, machine)?;
-    let masters = machine.masters(home).ok()?;
-    let ask = |master: &String| running_jobs(home, master, &|id| id == own).ok();
-    let answers = Vec::from_iter(masters.iter().map(ask));
-    let Some(jobs) = answers.iter().flatten().flatten().next() else {
-        // If no master answers, the worker's jobs may still be running, so keep any reason for waiting that was
-        // recorded earlier.
-        return if answers.iter().all(Option::is_none) { read_reason(home, machine, MemberRole::Worker) } else { None };
-    };
-    Some(format!(
-        "The upgrade and new options take effect once this machine's worker, which is still on the earlier release, \
-         is idle. It runs {jobs}, and takes new ones unless you drain it."
-    ))
 }

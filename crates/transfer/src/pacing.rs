@@ -1,6 +1,6 @@
 //! Throttles the threads that send large inputs to other machines, as decided by `admission`.
 //!
-//! A waiting transfer still sends a few bytes twice a second. To workers and lenders of any release this looks like a
+//! A waiting transfer still sends a few bytes twice a second. To workers and lenders this looks like a
 //! slow link, and they can still stop the job at any time.
 
 use std::io::{self, Read};
@@ -22,10 +22,6 @@ const MIN_BYTES: u64 = 1 << 20;
 const TRICKLE_BYTES: usize = 64;
 const TRICKLE_INTERVAL: Duration = Duration::from_millis(500);
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The bytes that a waiting transfer sends at a time to a 0.4.0 lender. Without cache space, such a lender forwards
-/// only full buffers, and its worker gives up after 30 s of silence.
-const TRICKLE_BYTES_FOR_OLD_LENDERS: usize = 4096;
 
 /// The admission queue that the sending threads share.
 #[derive(Default)]
@@ -66,7 +62,6 @@ impl Pacer {
 struct QueuePosition<'a> {
     pacer: &'a Pacer,
     id: u64,
-    trickle_bytes: usize,
     /// The size of the last read. It is counted at the next read, by which time it has been written to the socket.
     unreported: usize,
 }
@@ -90,9 +85,8 @@ impl<S: ObjectSource> ObjectSource for Paced<'_, '_, S> {
 impl<R: Read> Read for Paced<'_, '_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Paced(bytes, position) = self;
-        let limit =
-            if position.pacer.wait(position.id, position.unreported) { position.trickle_bytes } else { usize::MAX }
-                .min(buffer.len());
+        let limit = if position.pacer.wait(position.id, position.unreported) { TRICKLE_BYTES } else { usize::MAX }
+            .min(buffer.len());
         position.unreported = bytes.read(&mut buffer[..limit])?;
         Ok(position.unreported)
     }
@@ -114,16 +108,12 @@ pub(crate) fn answer(
         if request.next {
             to.key += " next";
         }
-        // Workers up to 0.4.0 send no `bytes`, and count time in this queue towards the job's time limit. They keep the
-        // limited `max_wait`, and so do neighbours, which may have such workers. Other workers wait without a limit,
-        // except for a trial (a speed test of the master as a source), which never waits.
-        let is_old = request.bytes == 0;
-        if !is_old && !to.is_neighbour {
-            to.max_wait = if shared.is_trial(request) { Duration::ZERO } else { Duration::MAX };
+        // A trial, which is a speed test of the master as a source, never waits.
+        if shared.is_trial(request) {
+            to.max_wait = Duration::ZERO;
         }
-        let trickle_bytes = if is_old && to.is_neighbour { TRICKLE_BYTES_FOR_OLD_LENDERS } else { TRICKLE_BYTES };
         let id = shared.pacer.lock().0.add(to, size, now());
-        let mut position = QueuePosition { pacer: &shared.pacer, id, trickle_bytes, unreported: 0 };
+        let mut position = QueuePosition { pacer: &shared.pacer, id, unreported: 0 };
         return link.answer_with_objects(&request.objects, &mut Paced(source, &mut position));
     }
     link.answer_with_objects(&request.objects, &mut source)
@@ -137,9 +127,6 @@ impl Transfers<'_> {
         let job_id = attempt_of(&folder)?.job_id;
         let view = self.host.view();
         let (_, job) = view.files_of(&job_id, self.now)?;
-        // Workers of 0.4.0 count time in the admission queue towards the job's time limit, so allow only a quarter of
-        // that limit.
-        let max_wait = view.time_limit_of(&job_id)? / 4;
-        Some(Recipient { key: folder, worker: job.worker, is_neighbour: lender.is_some(), max_wait })
+        Some(Recipient { key: folder, worker: job.worker, is_neighbour: lender.is_some(), max_wait: Duration::MAX })
     }
 }

@@ -61,7 +61,7 @@ words! {
         Busy = "BUSY",
         /// No worker offers the service.
         NotOffered = "NOT_OFFERED",
-        /// The workers' versions are too old for the job's options.
+        /// No worker supports the job's options.
         TooOld = "TOO_OLD",
         /// No worker has the Python that the job needs.
         NoPython = "NO_PYTHON",

@@ -55,8 +55,7 @@ impl WorkerMachine {
         (!is_same).then(|| reservations.waiting_without_gpus())
     }
 
-    /// Adds the GPUs and their jobs to the resources that are reported to the master. An older master reads only their
-    /// count, so that omits the GPUs which a job cannot have whole because of other programs.
+    /// Adds the GPUs and their jobs to the resources that are reported to the master.
     pub(super) fn report_gpus(&self, resources: &mut WorkerResources) {
         let reservations = &self.jobs.reservations;
         if reservations.gpus.is_empty() {
@@ -73,13 +72,11 @@ impl WorkerMachine {
                 gpu.jobs.push(GpuJob { attempt: attempt.clone(), memory: needs.gpu_memory(), user: None });
             }
         }
-        let usable = gpus.iter().filter(|gpu| gpu.is_offered() && !(gpu.is_busy && gpu.jobs.is_empty()));
-        resources.named.set_count(GPU, usable.count());
         resources.gpus = gpus;
     }
 
-    /// Whether a neighbour's job asks for a GPU that the machine's owner has not declared. Only an older master sends
-    /// such a job.
+    /// Whether a neighbour's job asks for a GPU that the machine's owner has not declared. The worker checks this itself,
+    /// because the policy is its owner's.
     pub(super) fn is_denied_gpus(&self, order: &JobOrder) -> bool {
         let ResourceReservations { resources, announced, .. } = &self.jobs.reservations;
         announced.as_ref().is_some_and(|it| {

@@ -43,7 +43,7 @@ pub(super) enum GuestKind {
     /// The master has marked the job as a guest, and wants reports of its resource usage.
     Marked { is_sandboxed: bool },
     /// The job is not marked as a guest, but the whole worker is on loan, or the job's file transfer instructions name
-    /// a borrower, as those from older masters do.
+    /// a borrower.
     Inferred,
 }
 
@@ -155,8 +155,8 @@ impl WorkerMachine {
         if !self.lending_block.as_ref().is_some_and(|lending_block| lending_block.evicts) {
             return;
         }
-        // If the whole worker is on loan, give the `MOVING` text as the reason. Borrowers of all releases recognise
-        // that text, and requeue the job without counting the attempt.
+        // If the whole worker is on loan, hand the job back as for a move, so that the borrower requeues it without
+        // counting the attempt.
         let (cause, why) =
             if self.is_at_borrower() { (Cause::HandedBack, MOVING) } else { (Cause::NoGuests, NO_GUESTS) };
         for run in Vec::from_iter(self.covered_runs()) {

@@ -8,8 +8,8 @@
 //! such job.
 //!
 //! Resources used by app instances are not offered to any master. A new instance waits for the jobs that still hold
-//! them. The worker subtracts the instances' resources before it reports its own, so masters, lenders and older
-//! versions need not account for instances.
+//! them. The worker subtracts the instances' resources before it reports its own, so masters and lenders need not
+//! account for instances.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -335,7 +335,7 @@ impl WorkerMachine {
     }
 
     /// Keeps the waiting runs from timing out at their masters, which may not know that another master's job is still
-    /// stopping here. A report of fetching restarts an attempt's time limit in every release, and the empty report
+    /// stopping here. A report of fetching restarts an attempt's time limit, and the empty report
     /// after it takes back the claim that files are moving.
     pub(super) fn report_waiting_runs(&mut self, now: Time) {
         if self.jobs.reservations.wait_report_due.take_if(|due| *due <= now).is_none() {

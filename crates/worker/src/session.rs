@@ -308,13 +308,6 @@ impl WorkerMachine {
             if is_partial && let Some(session) = self.session_mut() {
                 session.needs_refresh = true;
             }
-            if resources.owners.is_some() && resources.not_lent.is_some() {
-                resources.owner_slots = Some(std::mem::take(&mut slots));
-            }
-            if resources.lend_slots.is_some() && resources.not_lent.is_none() {
-                resources.not_lent = Some("its master is too old to support --lend-slots".to_owned());
-                resources.is_only_limited = true;
-            }
             resources.time = self.time_left(now);
             services.push(resources.as_offer());
         }

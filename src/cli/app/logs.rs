@@ -194,7 +194,5 @@ mod tests {
         assert_eq!(show(0, 9, 5).unwrap(), "web.0 | x");
         assert_eq!((show(0, 4, 4), show(1, 5, 1), show(0, 9, 5)), (None, None, None));
         assert_eq!(show(0, 11, 7).unwrap(), "web.0 | [1 line is no longer kept]\nweb.0 | x");
-        // An older leader does not number the lines.
-        assert_eq!(show(0, 20, 0).unwrap(), "web.0 | x");
     }
 }

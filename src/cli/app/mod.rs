@@ -238,22 +238,6 @@ fn apply(declarations: Vec<PreparedApp>, dry_run: bool, prune: bool, args: &AppC
     if dry_run { Ok(exit::OK) } else { apply_changes(changes, &archives, args) }
 }
 
-/// Fails if a master would ignore a setting. Older masters skip the fields that they do not know.
-fn check_versions(master: &mut Connection, changes: &[AppChange]) -> CliResult<()> {
-    for change in changes {
-        let Some(declaration) = change.declaration().filter(|declaration| declaration.has_newer_option()) else {
-            continue;
-        };
-        let check = literal!(Declaration { dry_run: true, ..declaration.clone() });
-        let is_update = matches!(change, AppChange::Update(_));
-        if !send_change(master, &if is_update { AppChange::Update(check) } else { AppChange::Apply(check) })?.newer {
-            let why = "a master runs an older version, which would ignore an option of this app; nothing was changed";
-            return Err(format!("{}: {why}; update the masters first", declaration.name).into());
-        }
-    }
-    Ok(())
-}
-
 /// Warns that the app stops without a majority of masters, unless the user has set `--keep-running` either way.
 fn warn_about_lease(change: &AppChange) {
     if let AppChange::Run(declaration) | AppChange::Apply(declaration) = change
@@ -271,7 +255,6 @@ fn warn_about_lease(change: &AppChange) {
 fn apply_changes(changes: Vec<AppChange>, archives: &[AppArchive], args: &AppChangeArgs) -> CliResult {
     let mut master = args.request.to.open();
     let mut codes = Vec::new();
-    check_versions(&mut master, &changes)?;
     let holds: Result<Vec<_>, _> = archives.iter().map(|archive| archive.send(&mut master)).collect();
     let holds = holds.map_err(|error| format!("the inputs were not sent, and nothing was changed: {error}"))?;
     let revisions = changes.iter().map(|change| match (send_change(&mut master, change), change) {

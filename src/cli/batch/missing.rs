@@ -17,20 +17,17 @@ pub(super) struct BatchCompleteness {
     messages: Vec<String>,
     /// Whether some of the missing jobs may still arrive, so that waiting makes sense.
     pub(super) may_arrive: bool,
-    /// Whether one of the batch's masters is too old to report missing jobs.
-    is_unknown: bool,
     warning: Option<String>,
 }
 
 impl BatchCompleteness {
     /// Determines what is missing from a batch. `unreachable` holds the errors of the masters that did not respond.
     pub(super) fn new(batch: Option<&BatchView>, unreachable: &[AskError]) -> BatchCompleteness {
-        let Some(BatchView { name, gaps, is_complete, .. }) = batch else { return BatchCompleteness::default() };
+        let Some(BatchView { name, gaps, .. }) = batch else { return BatchCompleteness::default() };
         let may_return = !gaps.elsewhere.is_empty() && !unreachable.is_empty();
         BatchCompleteness {
             messages: gaps.describe(name.as_str()),
             may_arrive: gaps.is_growing() || may_return,
-            is_unknown: is_complete.is_none(),
             warning: batch.and_then(BatchView::warning),
         }
     }
@@ -44,13 +41,8 @@ impl BatchCompleteness {
         }
     }
 
-    /// Returns `code`, adjusted if jobs are missing. Prints a note if a master is too old to tell whether any are.
+    /// Returns `code`, adjusted if jobs are missing.
     pub(super) fn exit_code(&self, code: u8) -> u8 {
-        if self.is_unknown {
-            eprintln!(
-                "note: a master of this batch runs an earlier release, which cannot report whether jobs are missing"
-            );
-        }
         match code {
             exit::OK if self.may_arrive => exit::UNFINISHED,
             exit::OK if !self.messages.is_empty() => exit::FAILURE,

@@ -316,7 +316,7 @@ impl BatchArgs {
         let started_at = Instant::now();
         let until = wait.deadline();
         let bar = ProgressBar::new_spinner();
-        // The highest job count seen. Any missing jobs are on an offline master, or have expired.
+        // The last job count seen. Any missing jobs are on an offline master, or have expired.
         let mut max_count = 0;
         let mut reported_failure = None;
         let mut explained = started_at;
@@ -329,13 +329,10 @@ impl BatchArgs {
                 Ok(Gathered { found: (lines, mut batches), unreachable }) => {
                     let batch = batches.pop();
                     let count = batch.as_ref().map_or(0, |batch| total(&batch.counts));
-                    // If the masters track missing jobs themselves, trust the current count, because jobs may have been
-                    // removed on purpose.
-                    max_count = if batch.as_ref().is_some_and(|it| it.is_complete.is_some()) {
-                        count
-                    } else {
-                        max_count.max(count)
-                    };
+                    // The masters track missing jobs of a batch that they know, and jobs may have been removed on purpose.
+                    if batch.is_some() {
+                        max_count = count;
+                    }
                     let gaps = BatchCompleteness::new(batch.as_ref(), &unreachable);
                     let may_be_unavailable = count < max_count || (count == 0 && started_at.elapsed() < OUTAGE_TIMEOUT);
                     let is_open = batch.as_ref().is_some_and(|batch| unfinished(&batch.counts) > 0);

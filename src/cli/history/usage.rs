@@ -16,7 +16,7 @@ use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::accounting::{AccountKind, AccountUsage, AccountingAnswer, AccountingQuery};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::parse_duration;
-use mutirao_wire::{Body, ErrorCode, MembersAnswer, Status};
+use mutirao_wire::{Body, MembersAnswer, Status};
 use serde_json::json;
 
 use crate::cli::all_masters::{MasterAnswer, gather};
@@ -139,11 +139,11 @@ pub(super) fn run(args: &UsageArgs, to: &ToArgs, style: OutputStyle) -> CliResul
         connection.discover()?;
         let gathered = gather(&connection, fetch)?;
         let undiscovered = undiscovered(&mut connection, gathered.found.len() + gathered.unreachable.len());
-        let missing = gathered.unreachable.iter().map(explain).chain(undiscovered);
+        let missing = gathered.unreachable.iter().map(ToString::to_string).chain(undiscovered);
         let errors = missing.map(|why| format!("the totals lack a master: {why}"));
         Ok(report(args, period, &gathered.found, style).with_errors(errors))
     };
-    Ok(to.join().and_then(ask_all).map_err(|error| explain(&error))?.print())
+    Ok(to.join().and_then(ask_all).map_err(|error| error.to_string())?.print())
 }
 
 /// Names the absent members if the group has more than the `asked` masters. Discovery misses a master that has been
@@ -153,11 +153,6 @@ fn undiscovered(connection: &mut Connection, asked: usize) -> Option<String> {
     let absent = group.members.iter().filter(|(member, _)| member.status != Status::Alive);
     let names = one_line(&Vec::from_iter(absent.map(|(member, _)| member.name.as_str())).join(", "));
     (group.members.len() > asked).then(|| format!("not all members of the group were found; absent: {names}"))
-}
-
-fn explain(error: &AskError) -> String {
-    let advice = if error.is_code(&ErrorCode::UnknownTask) { "; upgrade that master to record its usage" } else { "" };
-    format!("{error}{advice}")
 }
 
 /// Adds up the masters' accounts. The result is sorted by kind, and then by descending slot time.

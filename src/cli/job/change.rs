@@ -138,8 +138,7 @@ fn cancel_own(request: &RequestArgs) -> CliResult {
     };
     let query = literal!(RecordsQuery { owner: Some(user), ..RecordsQuery::default() });
     let Gathered { found: mut jobs, unreachable } = matching(&connection, &query)?;
-    // Check the owner again, because an older master may ignore that filter.
-    jobs.retain(|(_, job)| job.options.owner == query.owner && !job.view.status.is_ended());
+    jobs.retain(|(_, job)| !job.view.status.is_ended());
     Ok(cancel_many(request, jobs).with_errors(unreachable).print())
 }
 
@@ -214,8 +213,7 @@ fn retry_all(to: &ToArgs, changes: &RetryArgs) -> BulkChange {
     }
 }
 
-/// Retries one master's buried jobs, without using `RECORDS`, which older masters lack. Jobs that were retried or
-/// cancelled in the meantime are skipped.
+/// Retries one master's buried jobs. Jobs that were retried or cancelled in the meantime are skipped.
 fn retry_all_local(connection: &mut dyn RequestChannel) -> BulkChange {
     let mut kicked = 0_u64;
     let buried = JobsQuery { status: Some(JobStatus::Buried), ..JobsQuery::default() };

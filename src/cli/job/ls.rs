@@ -11,15 +11,14 @@ use mutirao_client::command_result::command_text;
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::is_standby;
 use mutirao_client::gather::{oldest_first, records};
-use mutirao_client::question::{WithLines, each_page_of_jobs, each_page_of_records, question};
+use mutirao_client::question::{WithLines, each_page_of_records, question};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::text::{bytes_text, one_line, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
-    BatchName, BatchesAnswer, Body, DEFAULT_QUEUE, ErrorCode, JOBS_PAGE, JobCounts, JobRecord, JobStatus, JobView,
-    JobsAnswer, JobsQuery, NamesQuery, QueueName, RecordsAnswer, RecordsQuery, ServiceName, Share, literal, quote,
-    status_words,
+    BatchName, BatchesAnswer, Body, DEFAULT_QUEUE, JOBS_PAGE, JobCounts, JobRecord, JobStatus, JobsAnswer, NamesQuery,
+    QueueName, RecordsAnswer, RecordsQuery, ServiceName, Share, literal, quote, status_words,
 };
 use serde_json::value::RawValue;
 
@@ -140,11 +139,6 @@ enum JobListError {
     Ask(#[from] AskError),
     #[error("standard output: {0}")]
     Output(#[from] io::Error),
-    #[error(
-        "this master has an older version, which filters only by --status and --service; remove the other \
-         filters, or upgrade it"
-    )]
-    MasterTooOld,
     #[error("{0}")]
     Unknown(String),
 }
@@ -236,7 +230,7 @@ fn show_all(
     }
     let lists = parts.iter().map(|part| part.answer.iter().map(|job| (&part.name, job)));
     let jobs = oldest_first(lists, |(_, job)| job.view.age);
-    let rows = || jobs.iter().map(|(master, job)| cells(&job.view, Some(job), master, style));
+    let rows = || jobs.iter().map(|(master, job)| cells(job, master, style));
     let columns = columns(&rows().take(JOBS_PAGE).collect::<Vec<_>>());
     let width = style.viewport().width;
     for cells in [TITLES.map(str::to_owned)].into_iter().chain(rows()) {
@@ -262,8 +256,6 @@ fn show(
     out: &mut dyn Write,
 ) -> Result<(), JobListError> {
     let query = args.query();
-    let simple =
-        literal!(RecordsQuery { status: query.status, service: args.service.clone(), ..RecordsQuery::default() });
     let counts = args
         .json
         .then(|| question::<JobsAnswer>(connection, Body::Jobs(Box::default()), Duration::ZERO))
@@ -280,7 +272,7 @@ fn show(
         };
         Ok(out.write_all(text.as_bytes())?)
     };
-    let listed = each_page_of_records(connection, &query, |_, mut line, mut page| {
+    each_page_of_records(connection, &query, |_, mut line, mut page| {
         if page.jobs.extract_if(.., |job| !args.selects(job.view.status)).count() > 0 {
             if page.jobs.is_empty() && page.more {
                 return Ok(());
@@ -289,25 +281,11 @@ fn show(
         }
         let line =
             counts.as_ref().and_then(|(counts, _)| merge_json(&counts.concat(), &line, page.more)).unwrap_or(line);
-        print(line, &mut page.jobs.iter().map(|job| cells(&job.view, Some(job), "", style)))
-    });
-    match listed {
-        Err(JobListError::Ask(error)) if error.is_code(&ErrorCode::UnknownTask) => {}
-        listed => return listed,
-    }
-    if query != simple {
-        return Err(JobListError::MasterTooOld);
-    }
-    let query = JobsQuery { list: true, status: query.status, service: query.service, after: None };
-    each_page_of_jobs(connection, query, |_, mut line, mut page| {
-        if page.jobs.get_or_insert_default().extract_if(.., |job| !args.selects(job.status)).count() > 0 {
-            line = OutputStyle::encoded(Body::JobsAnswer(Box::new(page.clone())));
-        }
-        print(line, &mut page.jobs.iter().flatten().map(|job| cells(job, None, "", style)))
+        print(line, &mut page.jobs.iter().map(|job| cells(job, "", style)))
     })
 }
 
-/// Embeds a page of records in a `JOBS` response, so that scripts see the same keys whatever the master's version.
+/// Embeds a page of records in a `JOBS` response, so that scripts also get the counts.
 fn merge_json(counts: &str, records: &str, more: bool) -> Option<String> {
     let records: SortedMap<&str, &RawValue> = serde_json::from_str(records).ok()?;
     Some(format!("{},\"JOBS\":{},\"MORE\":{more}}}", counts.trim_end().strip_suffix('}')?, records.get("JOBS")?))
@@ -324,10 +302,7 @@ fn overview(
     if style.json {
         return Ok((lines, text));
     }
-    let (_, mut queues) = match queue::fetch_queues(connection, None) {
-        Err(error) if error.is_code(&ErrorCode::UnknownTask) => return Ok((lines, text)),
-        queues => queues?,
-    };
+    let (_, mut queues) = queue::fetch_queues(connection, None)?;
     queues.retain(queue::is_used);
     if queues.iter().any(|queue| queue.share != Share::default() || queue.name.as_str() != DEFAULT_QUEUE) {
         text += &format!("\n\n{}", queue::table(&queues, style));
@@ -399,8 +374,9 @@ const OPTIONAL: [usize; 5] = [8, 9, 11, 12, 13];
 /// The columns that a narrow terminal omits, in this order, to leave room for the command.
 const DROPPABLE: [usize; 7] = [4, 3, 2, 6, 8, 9, 12];
 
-/// Builds a job's table row. `record` is `None` for older masters.
-fn cells(job: &JobView, record: Option<&JobRecord>, master: &str, style: OutputStyle) -> JobRow {
+/// Builds a job's table row.
+fn cells(record: &JobRecord, master: &str, style: OutputStyle) -> JobRow {
+    let job = &record.view;
     let target = match (&job.service, &job.method) {
         (Some(service), Some(method)) => format!("{service}.{method}"),
         (Some(service), None) => service.to_string(),
@@ -412,22 +388,19 @@ fn cells(job: &JobView, record: Option<&JobRecord>, master: &str, style: OutputS
         target,
         job.attempt.to_string(),
         job.age.map(age_text).unwrap_or_default(),
-        record
-            .and_then(|it| it.worker_name.clone())
-            .or_else(|| Some(job.worker.as_ref()?.tag().to_owned()))
-            .unwrap_or_default(),
-        record.and_then(|it| it.started).map(|ago| age_text(ago) + " ago").unwrap_or_default(),
-        record.and_then(|it| it.duration).map(age_text).unwrap_or_default(),
-        record.and_then(|it| it.cpu).map(age_text).unwrap_or_default(),
-        record.and_then(|it| it.peak_memory).map(|peak| format!("≥ {}", bytes_text(peak))).unwrap_or_default(),
-        record.and_then(|it| it.exit).map(|code| code.to_string()).unwrap_or_default(),
-        record.and_then(|it| it.options.owner.clone()).unwrap_or_default(),
+        record.worker_name.clone().or_else(|| Some(job.worker.as_ref()?.tag().to_owned())).unwrap_or_default(),
+        record.started.map(|ago| age_text(ago) + " ago").unwrap_or_default(),
+        record.duration.map(age_text).unwrap_or_default(),
+        record.cpu.map(age_text).unwrap_or_default(),
+        record.peak_memory.map(|peak| format!("≥ {}", bytes_text(peak))).unwrap_or_default(),
+        record.exit.map(|code| code.to_string()).unwrap_or_default(),
+        record.options.owner.clone().unwrap_or_default(),
         master.to_owned(),
-        record.and_then(|it| it.traffic.describe()).unwrap_or_default(),
-        record.map(|it| quote(&command_text(it), 200)).unwrap_or_default(),
-        match (record, &job.reason) {
-            (Some(record), Some(reason)) if style.terminal => record.sent_codes.reword(reason),
-            (_, reason) => reason.clone().unwrap_or_default(),
+        record.traffic.describe().unwrap_or_default(),
+        quote(&command_text(record), 200),
+        match &job.reason {
+            Some(reason) if style.terminal => record.sent_codes.reword(reason),
+            reason => reason.clone().unwrap_or_default(),
         },
     ]
 }
@@ -447,7 +420,7 @@ fn row(cells: &JobRow, width: u16, columns: &[(usize, usize)]) -> String {
 pub(crate) mod tests {
     use clap::Parser;
     use mutirao_testing::scripted::{ScriptStep, ScriptedNode};
-    use mutirao_wire::{Durability, ErrorAnswer, JobId, ServerId};
+    use mutirao_wire::{Durability, JobId, JobView, ServerId, decode};
 
     use super::*;
     use crate::cli::output::command_output::tests::job;
@@ -483,27 +456,33 @@ pub(crate) mod tests {
         }
     }
 
-    fn reply(answer: JobsAnswer) -> ScriptStep {
-        ScriptStep::Answer(Body::JobsAnswer(Box::new(answer)))
+    fn records(ids: &[&str], status: JobStatus, more: bool) -> RecordsAnswer {
+        let record = |id| {
+            serde_json::json!({
+                "JOB_ID": id, "STATUS": status.as_str(), "PRIORITY": 4, "SERVICE": "sleep", "METHOD": "run",
+                "ATTEMPT": 1, "AGE_MS": 90_000, "WORKER_UUID": "3fa9c1d2-0000-4000-8000-000000000000",
+                "REASON": "because\n\u{1b}[2J",
+            })
+        };
+        let jobs = Vec::from_iter(ids.iter().map(record));
+        let line = serde_json::json!({"TASK": "RECORDS", "RESPONSE": "OK", "JOBS": jobs, "MORE": more}).to_string();
+        let Body::RecordsAnswer(page) = decode(line.as_bytes()).unwrap().body else { panic!("{line}") };
+        *page
     }
 
-    fn run(words: &[&str], steps: impl IntoIterator<Item = ScriptStep>) -> (String, Vec<JobsQuery>) {
+    fn reply(page: RecordsAnswer) -> ScriptStep {
+        ScriptStep::Answer(Body::RecordsAnswer(Box::new(page)))
+    }
+
+    fn run(words: &[&str], steps: impl IntoIterator<Item = ScriptStep>) -> (String, Vec<RecordsQuery>) {
         let args = JobsCommandLine::try_parse_from(["jobs"].iter().chain(words))
             .unwrap_or_else(|error| panic!("{error}"))
             .jobs;
-        // Simulate an older master. The integration tests cover the current version.
-        let unknown = Body::Error(Box::new(ErrorAnswer::new("", ErrorCode::UnknownTask, "unknown")));
-        let mut steps = Vec::from_iter(steps);
-        steps.insert(usize::from(words.is_empty()), ScriptStep::Answer(unknown));
         let mut script = ScriptedNode::new("a:1", steps);
         let mut out = Vec::new();
-        match words {
-            [] => out = overview(&mut script, PLAIN, MasterScopeArgs::default()).unwrap().1.into(),
-            _ => show(&args, &mut script, PLAIN, &mut out).unwrap(),
-        }
-        let asked = script.requests().into_iter().filter_map(|body| match body {
-            Body::Jobs(query) => Some(*query),
-            Body::Records(_) | Body::Queues(_) => None,
+        show(&args, &mut script, PLAIN, &mut out).unwrap();
+        let asked = script.requests().into_iter().map(|body| match body {
+            Body::Records(query) => *query,
             other => panic!("{other:?}"),
         });
         (String::from_utf8(out).unwrap(), asked.collect())
@@ -511,8 +490,11 @@ pub(crate) mod tests {
 
     #[test]
     fn the_summary_shows_counts_by_status_the_oldest_job_and_the_limits() {
-        let (out, asked) = run(&[], [reply(JobsAnswer { jobs: None, ..answer(&[], JobStatus::Ok, false) })]);
-        assert_eq!(asked, [JobsQuery::default()]);
+        let counts = Body::JobsAnswer(Box::new(JobsAnswer { jobs: None, ..answer(&[], JobStatus::Ok, false) }));
+        let queues = decode(br#"{"TASK":"QUEUES","RESPONSE":"OK","QUEUES":[],"MORE":false}"#).unwrap().body;
+        let mut script = ScriptedNode::new("a:1", [counts, queues].map(ScriptStep::Answer));
+        let (_, out) = overview(&mut script, PLAIN, MasterScopeArgs::default()).unwrap();
+        assert_eq!(script.requests()[0], Body::Jobs(Box::default()));
         let lines: Vec<String> =
             out.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         for line in [
@@ -534,17 +516,15 @@ pub(crate) mod tests {
     #[test]
     fn a_listing_goes_through_all_pages() {
         let pages = [
-            reply(answer(&["a-1-1", "a-1-2"], JobStatus::Queued, true)),
-            reply(answer(&["a-1-3"], JobStatus::Queued, false)),
+            reply(records(&["a-1-1", "a-1-2"], JobStatus::Queued, true)),
+            reply(records(&["a-1-3"], JobStatus::Queued, false)),
         ];
         let (out, asked) = run(&["--status", "queued", "--service", "sleep"], pages);
         assert_eq!(
             asked.iter().map(|query| query.after.as_ref().map(JobId::as_str)).collect::<Vec<_>>(),
             [None, Some("a-1-2")]
         );
-        assert!(
-            asked.iter().all(|query| query.status == Some(JobStatus::Queued) && query.service.is_some() && query.list)
-        );
+        assert!(asked.iter().all(|query| query.status == Some(JobStatus::Queued) && query.service.is_some()));
         let lines: Vec<&str> = out.lines().collect();
         assert_eq!(lines.len(), 4, "one title, three jobs:\n{out}");
         let words: Vec<&str> = lines[3].split_whitespace().collect();
@@ -557,13 +537,13 @@ pub(crate) mod tests {
         let pages =
             [("a-1-1", JobStatus::Nok, true), ("a-1-2", JobStatus::Ok, true), ("a-1-3", JobStatus::Delayed, false)];
         let (out, _) =
-            run(&["--status", "failed,waiting"], pages.map(|(id, status, more)| reply(answer(&[id], status, more))));
+            run(&["--status", "failed,waiting"], pages.map(|(id, status, more)| reply(records(&[id], status, more))));
         assert_eq!(pages.map(|(id, ..)| out.contains(id)), [true, false, true], "{out}");
     }
 
     #[test]
     fn a_long_name_of_a_worker_shifts_no_column() {
-        let mut cells = cells(&job(JobStatus::Ok), None, "", PLAIN);
+        let mut cells = cells(&records(&["a-1-1"], JobStatus::Ok, false).jobs[0], "", PLAIN);
         cells[5] = "laptop-worker".to_owned();
         cells[14] = "true".to_owned();
         let columns = columns(std::slice::from_ref(&cells));
@@ -573,10 +553,10 @@ pub(crate) mod tests {
 
     #[test]
     fn paging_stops_if_a_node_announces_more_but_does_not_advance() {
-        let circle = (0..9).map(|_| reply(answer(&["a-1-1"], JobStatus::Ok, true)));
+        let circle = (0..9).map(|_| reply(records(&["a-1-1"], JobStatus::Ok, true)));
         let (_, asked) = run(&["--list"], circle);
         assert_eq!(asked.len(), 2);
-        let (_, asked) = run(&["--list"], [reply(answer(&[], JobStatus::Ok, true))]);
+        let (_, asked) = run(&["--list"], [reply(records(&[], JobStatus::Ok, true))]);
         assert_eq!(asked.len(), 1);
     }
 

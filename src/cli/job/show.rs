@@ -200,8 +200,7 @@ fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<Out
         return;
     }
     let query = literal!(RecordsQuery { output: true, ..RecordsQuery::default() });
-    // A master that is too old to report a job's timeout provides no progress reports either.
-    let first = record_of(master, &job.job_id, query.clone()).filter(|it| it.timeout.is_some());
+    let first = record_of(master, &job.job_id, query.clone());
     let Some(first) = first.filter(|it| runs_command(&it.view) && !it.result_omitted) else {
         if job.status == JobStatus::Running {
             eprintln!(

@@ -1,6 +1,6 @@
 //! Fetches and formats a master's neighbours and their guest jobs, for the commands that include them in their output.
 //!
-//! If a master is too old or refuses the token, the lists are empty.
+//! If a master refuses the token, the lists are empty.
 
 use std::time::Duration;
 

@@ -20,7 +20,7 @@ use mutirao_wire::facts::Facts;
 use mutirao_wire::message_text::for_display::without_counts;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
+use mutirao_wire::{Body, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
 
 use crate::cli::all_masters::{MasterAnswer, MasterScopeArgs, ReportUnreachable};
 use crate::cli::exit;
@@ -99,12 +99,8 @@ pub(crate) fn run(args: &LoansArgs) -> CliResult {
     let current = |connection: &mut Connection| {
         fetch_all(connection).map(|(lines, answer)| (lines, listing(&answer, style) + &footer(connection, style)))
     };
-    let account = |connection: &mut Connection| match totals::fetch_all(connection)? {
-        Some((lines, account)) => Ok((lines, totals::listing(account))),
-        None => {
-            let why = "this master does not record lending totals, because it runs an older version; upgrade it";
-            Err(AskError::Refused(connection.address().clone(), ErrorAnswer::new("", ErrorCode::NotFound, why)))
-        }
+    let account = |connection: &mut Connection| {
+        totals::fetch_all(connection).map(|(lines, account)| (lines, totals::listing(account)))
     };
     let section = |connection: &mut Connection| if args.totals { account(connection) } else { current(connection) };
     Ok(args.scope.sections(&to, style, section).print())

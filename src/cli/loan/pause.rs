@@ -114,9 +114,7 @@ fn report(answers: &[PauseAck], silent: &[(u32, bool)], pause: Option<&String>) 
     };
     let (stuck, foreign): (Vec<_>, Vec<_>) = silent.iter().partition(|(_, is_own)| *is_own);
     let mut err = String::from_iter(stuck.iter().map(|(process, _): &&(u32, bool)| {
-        format!(
-            "error: the worker with process id {process} did not respond; it is stuck, or runs an earlier release\n"
-        )
+        format!("error: the worker with process id {process} did not respond; it may be stuck\n")
     }));
     if !foreign.is_empty() {
         let processes = Vec::from_iter(foreign.iter().map(|(process, _)| process.to_string())).join(", ");

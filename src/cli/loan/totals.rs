@@ -10,38 +10,19 @@ use mutirao_wire::Body;
 use mutirao_wire::credit::{CreditTotals, TotalsAnswer, TotalsQuery};
 use mutirao_wire::text::one_line;
 
-/// A master's reply to a query for its totals.
-enum TotalsReply {
-    Totals(TotalsAnswer),
-    /// An older master ignores `TOTALS` in the query, and replies with its list of loans.
-    Loans,
-}
-
-impl mutirao_client::question::TypedAnswer for TotalsReply {
-    fn of(body: Body) -> Option<TotalsReply> {
-        match body {
-            Body::TotalsAnswer(answer) => Some(TotalsReply::Totals(*answer)),
-            Body::LoansAnswer(_) => Some(TotalsReply::Loans),
-            _ => None,
-        }
-    }
-}
-
-/// Fetches all pages. Returns `None` if the master is too old to track lending credit.
-pub(crate) fn fetch_all(connection: &mut dyn RequestChannel) -> Result<Option<WithLines<Vec<CreditTotals>>>, AskError> {
+/// Fetches all pages.
+pub(crate) fn fetch_all(connection: &mut dyn RequestChannel) -> Result<WithLines<Vec<CreditTotals>>, AskError> {
     let mut replies = Vec::new();
     let mut all: Vec<CreditTotals> = Vec::new();
     loop {
         let after = all.last().map(|last| last.peer.clone());
         let request = Body::Totals(Box::new(TotalsQuery::after(after.clone())));
-        let (line, TotalsReply::Totals(mut page)) = question(connection, request, Duration::ZERO)? else {
-            return Ok(None);
-        };
+        let (line, mut page) = question::<TotalsAnswer>(connection, request, Duration::ZERO)?;
         all.append(&mut page.totals);
         replies.extend(line);
         // Also stop if the cursor has not advanced, to avoid an infinite loop.
         if !page.more || all.last().map(|last| &last.peer) <= after.as_ref() {
-            return Ok(Some((replies, all)));
+            return Ok((replies, all));
         }
     }
 }
@@ -73,7 +54,7 @@ pub(crate) fn slot_time(time: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use mutirao_testing::scripted::{ScriptStep, ScriptedNode};
-    use mutirao_wire::{ServerId, decode};
+    use mutirao_wire::ServerId;
 
     use super::*;
 
@@ -117,17 +98,10 @@ mod tests {
     #[test]
     fn all_pages_are_fetched_and_a_paging_loop_is_broken() {
         let mut script = ScriptedNode::new("a:1", [page("A", true), page("B", false)]);
-        assert_eq!(fetch_all(&mut script).unwrap().unwrap().1.len(), 2);
+        assert_eq!(fetch_all(&mut script).unwrap().1.len(), 2);
         assert_eq!(script.requests()[1], Body::Totals(Box::new(TotalsQuery::after(ServerId::new("A")))));
         let mut script = ScriptedNode::new("a:1", (0..9).map(|_| page("A", true)));
         fetch_all(&mut script).unwrap();
         assert_eq!(script.requests().len(), 2);
-    }
-
-    #[test]
-    fn an_older_master_is_recognised_by_its_list_of_loans() {
-        let line = br#"{"TASK":"LOANS","RESPONSE":"OK","SERVER_ID":"m","LOCAL":0,"LENT":0,"BORROWED":0,"LOANS":[]}"#;
-        let mut script = ScriptedNode::new("a:1", [ScriptStep::Answer(decode(line).unwrap().body)]);
-        assert!(fetch_all(&mut script).unwrap().is_none());
     }
 }

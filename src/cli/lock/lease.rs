@@ -13,7 +13,7 @@ use mutirao_client::question::{CONSENSUS_TIMEOUT, WithLines, all_pages, question
 use mutirao_group::is_reserved;
 use mutirao_os::PROGRAM;
 use mutirao_wire::text::printable;
-use mutirao_wire::{Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest, LeasesAnswer};
+use mutirao_wire::{Body, DEFAULT_LEASE_TTL, Lease, LeaseAction, LeaseRequest, LeasesAnswer};
 use serde_json::json;
 
 use super::schedules::{self, ScheduleStatuses};
@@ -75,8 +75,6 @@ pub(crate) fn list(args: &LeaseListArgs, kind: LeaseKind) -> u8 {
     if let Ok((lines, leases)) = &mut outcome {
         match schedules::read(&mut Client::from_connection(connection), leases) {
             Ok(found) => schedules = found,
-            // Schedule records are kept in the shared key-value store, which older masters do not have.
-            Err(error) if error.is_code(&ErrorCode::UnknownTask) => {}
             Err(error) => eprintln!("warning: schedules and results are not shown: {error}"),
         }
         for line in lines.iter_mut() {
@@ -114,9 +112,6 @@ fn filter_page(line: &str, kept: &[Lease]) -> String {
     page.to_string()
 }
 
-const LEADER_TOO_OLD: &str =
-    "the leader runs version 0.1, which cannot reset a schedule; update it first, or use another name for the schedule";
-
 /// Resets a schedule whose last recorded run (its tick) is in the future, by setting the tick to `unix`, the current
 /// time in seconds since 1970.
 fn reset(connection: &mut dyn RequestChannel, name: &str, unix: u64) -> CliResult<String> {
@@ -146,14 +141,9 @@ fn reset(connection: &mut dyn RequestChannel, name: &str, unix: u64) -> CliResul
     if is_ours {
         send(LeaseAction::Release { holder, fence })?;
     }
-    match done {
-        Err(error) if error.is_code(&ErrorCode::Claimed) => Err(LEADER_TOO_OLD.into()),
-        Err(error) => Err(error.into()),
-        Ok(_) => {
-            let ahead = DurationArg(Duration::from_secs(lease.tick - unix));
-            Ok(format!("reset `{shown}`: dropped a run that was dated {ahead} in the future; the schedule resumes"))
-        }
-    }
+    done?;
+    let ahead = DurationArg(Duration::from_secs(lease.tick - unix));
+    Ok(format!("reset `{shown}`: dropped a run that was dated {ahead} in the future; the schedule resumes"))
 }
 
 /// Requests all pages of the list of leases.
@@ -198,7 +188,6 @@ fn row(lease: &Lease) -> [String; 5] {
 #[cfg(test)]
 mod tests {
     use mutirao_testing::scripted::{ScriptStep, ScriptedNode};
-    use mutirao_wire::ErrorAnswer;
 
     use super::*;
 
@@ -257,11 +246,6 @@ mod tests {
         let mut well = ScriptedNode::new("a:1", [found(None, 100)]);
         assert!(reset(&mut well, "report", 100).unwrap().contains("no run"));
         assert!(asked(&well).is_empty());
-        // Version 0.1 ignores the `BACK` flag, so it refuses to move the tick backwards.
-        let claimed = ErrorAnswer::new("LEASE", ErrorCode::Claimed, "");
-        let mut old =
-            ScriptedNode::new("a:1", [found(Some("me"), 3700), ScriptStep::Answer(Body::Error(Box::new(claimed)))]);
-        assert!(reset(&mut old, "report", 100).unwrap_err().message().contains("version 0.1"));
         let mut none = ScriptedNode::new("a:1", [found(None, 3700)]);
         assert!(reset(&mut none, "reprot", 100).unwrap_err().message().contains("no schedule `reprot`"));
     }

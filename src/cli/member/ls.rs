@@ -141,7 +141,7 @@ fn list(to: &ToArgs, scope: MasterScopeArgs, service: Option<&ServiceName>, styl
         add_lab(&mut members, &presence::fetch(&parts[0].address, to.timeout.0));
     }
     circles::add_credits(&mut members, &parts);
-    // Ignore errors: version 0.1 has no shared values, and user tokens cannot read them.
+    // Ignore errors: user tokens cannot read shared values.
     let _: Result<(), AskError> = add_tags(&mut to.open(), &mut members);
     let has_lost_majority = group.is_some_and(|group| group.group_id.is_some() && !group.quorum);
     let fields = json!({"QUORUM": group.is_some_and(|group| group.quorum), "MEMBERS": members, "UNREACHED": unreached});
@@ -177,7 +177,7 @@ fn fetch_listing(connection: &mut Connection, service: Option<&ServiceName>) -> 
         notes: RegistryNotes::from_lines(&master_lines),
         facts: Facts::from_lines(&[worker_lines, master_lines].concat()),
         loans: loan::fetch_all(connection).map(|(_, answer)| answer.loans).unwrap_or_default(),
-        credits: loan::totals::fetch_all(connection).ok().flatten().map(|(_, account)| account).unwrap_or_default(),
+        credits: loan::totals::fetch_all(connection).map(|(_, account)| account).unwrap_or_default(),
         group: elect(connection).ok().map(|(_, group)| group),
         neighbours: if service.is_none() { loan::guests::neighbours(connection) } else { Vec::new() },
     })

@@ -74,7 +74,7 @@ pub(crate) fn options(args: RunArgs) -> Result<NodeOptions, OptionError> {
 fn run_node(mut options: NodeOptions) -> CliResult<Stop> {
     let is_worker = options.setup.config.worker.is_some();
     let in_use = |error| CommandError::new(exit::STATE_IN_USE, error);
-    let (supervised, _instance_locks) = SupervisedNode::claim(is_worker, CLI).map_err(in_use)?.unzip();
+    let (supervised, _instance_lock) = SupervisedNode::claim(is_worker, CLI).map_err(in_use)?.unzip();
     let allocated = AllocatedWorker::find();
     options.setup.protocols.is_lab = supervised.is_some() || allocated.is_some();
     let tls = supervisor_tls(&options).map_err(CommandError::usage)?;

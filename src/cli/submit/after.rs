@@ -83,8 +83,7 @@ pub(crate) fn master_of(to: &ToArgs, names: &[ServiceName]) -> Result<Address, S
     }
     for (nth, name) in names.iter().enumerate() {
         if sizes[nth] > 0 && masters.iter().all(|(_, shares)| shares[nth].jobs == 0) {
-            // Check the shared key that marks a batch as open, because a master of an earlier release does not list an
-            // open batch that has no jobs yet.
+            // A batch that is marked as open exists, even if it has no jobs yet.
             if !Client::from_connection(connection.duplicate())
                 .read(&format!("{OPEN_PREFIX}{name}"))
                 .is_ok_and(|value| value.is_some())

@@ -217,7 +217,6 @@ impl TopView {
             let below = other.map_or(why.to_owned(), |(_, it)| format!("try `{PROGRAM} top {}`; {why}", it.address));
             return [format!("{address} is LOST; this data is {} old; trying again", age(silent)), below];
         }
-        // Compute the totals here, because older masters do not send them.
         let ClusterTotals { alive, workers, lent, waiting, running } = ClusterTotals::of(state);
         let mut title =
             format!("{address}  masters: {alive} of {} ALIVE  workers: {workers}, {lent} lent", state.masters.len());

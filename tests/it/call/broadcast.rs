@@ -62,17 +62,17 @@ fn every_node_is_called_once_or_has_an_error() {
 }
 
 #[test]
-fn old_and_lost_peers_have_an_error() {
-    let unknown = json!({"TASK": "BROADCAST", "RESPONSE": "ERROR", "ERROR": "UNKNOWN_TASK"});
+fn refusing_and_lost_peers_have_an_error() {
+    let unknown = json!({"TASK": "BROADCAST", "RESPONSE": "ERROR", "ERROR": "UNKNOWN_TASK", "DETAIL": "no broadcasts"});
     let answer = move |request: &Value| (request["METHOD"] == "info").then(|| unknown.clone());
-    let old = FakePeer::native(&json!([]), answer);
-    let master = peer_of(&old.address());
+    let refusing = FakePeer::native(&json!([]), answer);
+    let master = peer_of(&refusing.address());
     let (results, errors) = broadcast(&master, "system.info", json!({}));
-    assert!(results.len() == 1 && errors[0].to_string().contains("too old"), "{errors:?}");
+    assert!(results.len() == 1 && errors[0].to_string().contains("not called: no broadcasts"), "{errors:?}");
 
     let mut client = master.node.client();
     client.send_line(r#"{"TASK":"BROADCAST","SERVICE":"system.health"}"#);
-    wait_until("the peer to be asked", || old.requests("BROADCAST").len() == 2);
-    drop(old);
+    wait_until("the peer to be asked", || refusing.requests("BROADCAST").len() == 2);
+    drop(refusing);
     assert!(client.line().contains("lost during the call"));
 }

@@ -42,7 +42,7 @@ fn output_is_streamed_and_its_tail_is_kept() {
     let run = harness.begin("shell.run", waits, DEADLINE);
     // `read` finds no input and exits. The incomplete character is only reported once no more bytes can follow.
     assert!(failed(harness.wait_outcome(run)).0.contains("exit status 1"));
-    assert_eq!(harness.printed(run, Stream::Out), "h\u{fffd}");
+    assert_eq!(harness.printed_bytes(run, Stream::Out), b"h\xc3");
 
     let place = harness.file("go");
     let line = format!("echo first; while [ ! -e {} ]; do sleep 0.01; done; echo second", place.display());
@@ -63,7 +63,7 @@ fn output_is_streamed_and_its_tail_is_kept() {
 fn endless_output_is_truncated() {
     let harness = ExecutorHarness::shell();
     let run = harness.begin("shell.run", json!({"line": "yes"}), DEADLINE);
-    wait_until("the notice", || harness.printed(run, Stream::Err).contains("more than 4 MiB were printed"));
+    wait_until("the notice", || harness.printed(run, Stream::Err).contains("the rest of its output is not shown"));
     harness.executor().stop(run);
     assert_eq!(failed(harness.wait_outcome(run)).0, "stopped before it had a result");
     let shown = harness.printed(run, Stream::Out).len();

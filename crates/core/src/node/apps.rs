@@ -1,9 +1,9 @@
 //! Connects apps to the node: a master passes app requests and reports to its group, and a worker keeps its app
 //! instances running.
 //!
-//! A worker reports its instances only when its master asks. Groups without apps therefore have no such traffic, and
-//! older masters get no unknown messages. The exception is a worker that reconnects to its own master with instances
-//! still running, because their app may have been stopped in the meantime.
+//! A worker reports its instances only when its master asks. Groups without apps therefore have no such traffic. The
+//! exception is a worker that reconnects to its own master with instances still running, because their app may have
+//! been stopped in the meantime.
 
 use mutirao_group::apps::{InstanceRunner, is_report};
 use mutirao_state_machine::LinkId;

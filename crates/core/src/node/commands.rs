@@ -58,7 +58,7 @@ impl WorkerSide<'_> {
     /// Handles the welcome (the answer to ALIVE) from this worker's master.
     pub(super) fn on_welcome(&mut self, link: LinkId, welcome: &WorkerWelcome) {
         let is_remote = self.outbox.links.get(link).is_some_and(|link| !link.remote.ip().to_canonical().is_loopback());
-        // Masters of version 0.1 do not send the flag `open` (reachable without authentication), so they are judged by
+        // Third-party masters do not send the flag `open` (reachable without authentication), so they are judged by
         // the connection's address alone.
         let open = (is_remote && !self.own.protected) || welcome.open == Some(true);
         let is_other_account = !is_remote && self.outbox.links.is_other_account(link);

@@ -3,8 +3,8 @@
 //!
 //! A cluster is identified by the ids of its masters and groups. The newcomer is accepted if it shares one of them, or
 //! if it has no cluster of its own, like a member restarted with `--fresh`. It is queried with `NODES` and `KEYS`,
-//! which reveal nothing to it and which older versions also answer. A master that initiates the connection is never
-//! checked: it has already checked this one, or its operator has told it to connect.
+//! which reveal nothing to it. A master that initiates the connection is never checked:
+//! it has already checked this one, or its operator has told it to connect.
 
 use mutirao_state_machine::LinkId;
 use mutirao_wire::shared::{Keys, TAG_PREFIX};
@@ -77,7 +77,7 @@ impl Peers<'_> {
                 NewcomerVerdict::Accept
             }
             Body::KeysAnswer(_) => NewcomerVerdict::Refuse("it has shared values of its own".to_owned()),
-            // Version 0.1 has no shared values.
+            // A worker or a third-party program has no shared values.
             Body::Error(error) if matches!(error.code, ErrorCode::UnknownTask | ErrorCode::NotAMaster) => {
                 NewcomerVerdict::Accept
             }

@@ -63,7 +63,7 @@ pub struct LoginAnnouncement {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AllocationBacklog {
-    /// The backlog for the first kind of worker. Release 0.4.0 reads only this field.
+    /// The backlog for the first kind of worker.
     #[serde(flatten)]
     pub first: BacklogShare,
     pub further: Vec<BacklogShare>,

@@ -76,7 +76,7 @@ pub(super) struct OutputReaders {
     kept: SortedMap<JobNumber, Vec<JobOutput>>,
 }
 
-/// The warning sent on standard error to version 0.1 clients, which accept only text.
+/// The warning sent on standard error to clients that accept only text.
 const REPLACED_BYTES_NOTE: &str = "\n[bytes that are not UTF-8 are replaced: this client takes text only]\n";
 
 impl OutputReaders {
@@ -127,7 +127,7 @@ impl JobHandler<'_> {
         if is_start || self.readers.buffers.contains(number) {
             self.readers.buffers.push(number, output, is_start);
         }
-        // A worker of version 0.1 does not wait for acknowledgements.
+        // Output without an offset cannot be acknowledged.
         let (Some(at), Some(through)) = (output.at, output.end()) else { return };
         let attempt = Attempt { job_id: output.job_id.clone(), attempt: output.attempt };
         let taken = OutputTaken { attempt, through };

@@ -59,8 +59,7 @@ pub struct Startup {
     gossip: Option<(u64, bool)>,
     /// Set if the event loop can run app instances, as processes under watchdogs.
     pub instance_session: Option<WorkerIncarnation>,
-    /// The resources that a worker reports in addition to its slots. Without them, the worker is treated like one of
-    /// version 0.1, and gets no jobs that use newer options.
+    /// The resources that a worker reports in addition to its slots. Without them, the worker gets only plain jobs.
     pub resources: Option<WorkerResources>,
     /// The master that a worker connects to if discovery finds none.
     pub fallback: Option<Address>,
@@ -291,12 +290,7 @@ impl Node {
             server_id: self.own.identity.server_id.clone(),
             name: self.own.identity.name.clone(),
             side: LoanSide::Borrower,
-            accepts_progress: true,
             is_quiet: false,
-            accepts_starved: true,
-            accepts_raise: true,
-            accepts_series: true,
-            accepts_needs: true,
             // The event loop fills this in, because the core generates no secrets.
             files: None,
             port: self.directory().own_address().port.into(),

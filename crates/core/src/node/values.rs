@@ -68,8 +68,8 @@ struct ValueWatcher {
 }
 
 impl ValueRequests<'_> {
-    /// Stops waiting for the initial copy of the shared values if no peer can supply it, because each is down,
-    /// third-party or too old for gossip.
+    /// Stops waiting for the initial copy of the shared values if no peer can supply it, because each is down or
+    /// third-party.
     pub(super) fn check_value_sources(&mut self) {
         if let Some(values) = self.values.as_mut().filter(|values| !values.is_ready())
             && self.gossip.as_ref().is_none_or(|gossip| gossip.members().iter().len() == 1 && !gossip.is_pulling())

@@ -300,12 +300,7 @@ impl CallRouter {
     /// method any more. So it is safe to try another one.
     pub fn on_refusal(&mut self, call: CallKey, error: ErrorAnswer, now: Time) {
         let Some(pending) = self.pending.get(&call) else {
-            return match error.code {
-                ErrorCode::UnknownTask => {
-                    self.on_part_ended(call, Err("not called: the node is too old to support broadcasts"))
-                }
-                _ => self.on_part_ended(call, Err(&format!("not called: {}", error.detail))),
-            };
+            return self.on_part_ended(call, Err(&format!("not called: {}", error.detail)));
         };
         self.breakers.record_failure(&pending.current.server_id, now);
         if self.try_next(call, now) {

@@ -12,8 +12,7 @@ use mutirao_wire::{Attempt, Needs, ServerId, quote};
 use super::state_machine::Farm;
 use super::worker::FarmWorker;
 
-/// Bounds a worker's report, and restores the count of its GPUs. For the sake of older masters, the worker leaves out
-/// those that other programs are using.
+/// Bounds a worker's report, and counts the GPUs that it offers.
 pub(super) fn normalise_report(resources: &mut WorkerResources) {
     resources.gpus.truncate(MAX_GPUS);
     for Gpu { uuid, model, fault, warning, .. } in &mut resources.gpus {

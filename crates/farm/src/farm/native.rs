@@ -37,9 +37,6 @@ use super::{FarmEffect, FarmNotice, MAX_CALLS, MAX_WORKERS, WorkerKey};
 /// would log each of the connections that the worker opened in the meantime.
 const RESUME_LOG_WINDOW: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// The `ID` that older workers send when reconnecting, instead of the master's id.
-const LEGACY_RESUME_ID: &str = "alive";
-
 impl Farm {
     /// Handles an ALIVE from a native worker, which may be joining, refreshing its state or reconnecting.
     pub(super) fn on_native_alive(
@@ -52,17 +49,11 @@ impl Farm {
         terms: Option<Terms>,
     ) {
         let mut resources = reported.take_resources().map(Box::new);
-        if let Some(resources) = &mut resources
-            && std::mem::take(&mut resources.is_only_limited)
-        {
-            resources.not_lent = None;
-        }
         if let Some(why) = resources.as_mut().and_then(|resources| resources.not_lent.as_mut()) {
             *why = quote(why, 80);
         }
         resources.as_deref_mut().into_iter().for_each(super::gpus::normalise_report);
         let NativeWorker { name, slots, services, jobs, epoch, loan_id } = reported;
-        let slots = resources.as_mut().and_then(|resources| resources.owner_slots.take()).unwrap_or(slots);
         let mut known = self.key_of(&id);
         if let Some(key) =
             known.filter(|key| self.workers.get(key).is_some_and(|worker| worker.third_party().is_some()))
@@ -112,7 +103,7 @@ impl Farm {
         }
         let jobs: SortedSet<Attempt> = jobs.into_iter().collect();
         let process = match reply.id.as_ref().map(|id| id.as_str()) {
-            Some(id) if id == self.server_id.as_str() || id == LEGACY_RESUME_ID => WorkerProcessHistory::Same,
+            Some(id) if id == self.server_id.as_str() => WorkerProcessHistory::Same,
             Some(_) => WorkerProcessHistory::Moved,
             None => WorkerProcessHistory::New,
         };

@@ -130,8 +130,7 @@ impl Farm {
         self.out.send(link, Message::plain(Body::Job(order)));
     }
 
-    /// Revokes a worker's unsent assignments, which it may no longer be able to run because its resources have changed
-    /// or it now runs an older version.
+    /// Revokes a worker's unsent assignments, which it may no longer be able to run because its resources have changed.
     pub(super) fn on_resources_changed(&mut self, key: WorkerKey) {
         self.changed = true;
         let Some(worker) = self.workers.get_mut(&key) else { return };

@@ -116,7 +116,7 @@ pub(super) struct NativeState {
     pub(super) ends_at: Time,
     /// How many jobs the worker can run at a time; 0 while it is draining.
     pub(super) slots: u32,
-    /// The worker's resources other than slots. `None` for an older worker.
+    /// The worker's resources other than slots. `None` if it reports none.
     pub(super) resources: Option<Box<WorkerResources>>,
     /// The needs of the worker's large attempts. An entry counts only while its attempt is in [`FarmWorker::running`].
     pub(super) allocations: Vec<(Attempt, Needs)>,

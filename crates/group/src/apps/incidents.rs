@@ -141,8 +141,8 @@ impl IncidentTracker {
             let is_own = |instance: &InstanceLease| instance.worker() == sync.worker.as_str();
             let instances = instances.get_or_insert_with(|| ledger.instances().filter(is_own).collect());
             let Some(instance) = instances.iter().find(|instance| instance.fence == report.fence) else { continue };
-            // A worker of an older version does not say how many of its crashes earlier leaders have been told about.
-            // Assume all of them, or none if the instance was started under this leader.
+            // If the report does not say how many of its crashes earlier leaders have been told about,
+            // assume all of them, or none if the instance was started under this leader.
             let known = counted.max(reported).unwrap_or(if instance.grant > began { 0 } else { report.restarts });
             self.restarts.insert(report.fence, report.restarts);
             if report.restarts > known {

@@ -89,8 +89,7 @@ impl LeaderLogs {
         for line in lines.into_iter().filter(|_| !has_gap) {
             let Some(missed) = line.seq.saturating_sub(logged).checked_sub(1) else { continue };
             logged = line.seq;
-            // Older workers do not number their lines per instance (`NTH`). Any lines that such a worker dropped are
-            // attributed to the instance that printed its next line.
+            // Lines without a number (`NTH`) show no gaps, so dropped ones count for the instance that printed next.
             if self.apps.contains_key(&line.name) || ledger.apps().is_known(&line.name) {
                 self.apps.entry(line.name.clone()).or_default().push(line, missed);
             }

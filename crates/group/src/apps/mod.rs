@@ -20,7 +20,7 @@
 //! An instance of an app with `KEEP_RUNNING` needs its lease only to start. It runs until the leader's orders to its
 //! worker omit it, and the leader revokes its lease only once a replacement is stable.
 //!
-//! Apps are stored as ordinary settings and leases of the ledger, so that older members can still read the log.
+//! Apps are stored as ordinary settings and leases of the ledger.
 
 pub(crate) mod changes;
 mod incidents;

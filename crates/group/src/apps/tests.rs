@@ -302,16 +302,15 @@ fn an_instance_is_updated_in_its_place_if_no_worker_has_room_for_two() {
 
 #[test]
 fn an_update_that_no_worker_can_run_leaves_the_instances_alone_and_says_why() {
-    for (settings, why) in [(r#""SLOTS":5"#, "a is missing a required resource"), (r#""PORT":80"#, "a runs an older")] {
-        let mut cluster = AppTestCluster::new(&["a"], r#""COPIES":1"#);
-        cluster.worker("a").runner.report_template.machine.take_if(|_| why.contains("older"));
-        cluster.advance(1);
-        cluster.change(&format!(r#""ACTION":"UPDATE",{settings}"#));
-        cluster.advance(30);
-        assert_eq!((cluster.extremes, cluster.starts), ((1, 1), 0));
-        let waiting = cluster.view().instances.remove(0).report;
-        assert!(waiting.state == InstanceState::Pending && waiting.reason.unwrap().contains(why));
-    }
+    let mut cluster = AppTestCluster::new(&["a"], r#""COPIES":1"#);
+    cluster.advance(1);
+    cluster.change(r#""ACTION":"UPDATE","SLOTS":5"#);
+    cluster.advance(30);
+    assert_eq!((cluster.extremes, cluster.starts), ((1, 1), 0));
+    let waiting = cluster.view().instances.remove(0).report;
+    assert!(
+        waiting.state == InstanceState::Pending && waiting.reason.unwrap().contains("a is missing a required resource")
+    );
 }
 
 #[test]

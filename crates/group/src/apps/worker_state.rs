@@ -7,8 +7,8 @@ use mutirao_wire::AppName;
 use mutirao_wire::apps::{AppSync, Spec};
 use mutirao_wire::time::Time;
 
-/// Identifies a worker's machine: `Ok` with the machine id, or `Err` with the worker's own id. An older worker reports
-/// no machine id, and so counts as a machine of its own.
+/// Identifies a worker's machine: `Ok` with the machine id, or `Err` with the worker's own id. A worker that reports no
+/// machine id counts as a machine of its own.
 pub(super) type MachineKey<'a> = Result<u64, &'a str>;
 
 /// A worker with its last report.
@@ -50,9 +50,6 @@ impl ReportingWorker {
     /// Why the worker would refuse an instance of this app even when idle, if it would. The text follows the worker's
     /// name in a message.
     pub(super) fn refusal(&self, spec: &Spec) -> Option<&'static str> {
-        if self.sync.machine.is_none() && spec.newer_option().is_some() {
-            return Some("runs an older version, which would ignore an option of the app");
-        }
         let is_too_small = spec.instance_needs().is_some_and(|needs| !self.total_resources().fits(&needs));
         self.reason_to_leave(spec)
             .or(is_too_small.then_some("is missing a required resource; `mutirao member ls` shows what it has"))

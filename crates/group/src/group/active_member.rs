@@ -42,8 +42,6 @@ pub(super) struct ActiveMember {
     pub(super) raft_status: RaftStatus,
     /// When each member last sent a message on an authenticated link.
     pub(super) last_seen: SortedMap<RaftId, Time>,
-    /// The ledger version that each member understands. See [`mutirao_wire::LEDGER_VERSION`].
-    pub(super) versions: SortedMap<RaftId, u64>,
     /// The id of each member's last known process, used to detect restarts.
     pub(super) incarnations: SortedMap<RaftId, String>,
     /// The largest fencing token offset (`AHEAD`) that this member has proposed. See [`super::fences`].
@@ -87,7 +85,6 @@ impl ActiveMember {
             duplicates: DuplicateIds::default(),
             duplicate_until: None,
             last_seen: SortedMap::new(),
-            versions: SortedMap::new(),
             incarnations: SortedMap::new(),
             fence_offset: 0,
             leaderless_since: Some(now),
@@ -109,11 +106,9 @@ impl ActiveMember {
         self.ledger.is_former_member(raft_id) && !self.voters().contains(&raft_id) && self.engine.is_vote_durable()
     }
 
-    /// Records the ledger version of a member that has proved its identity. If the member's process has restarted, also
-    /// tells the Raft engine.
+    /// Tells the Raft engine if the process of a member that has proved its identity has restarted.
     pub(super) fn on_identity_proved(&mut self, link: LinkId, now: Time) {
         let Some(identity) = self.proofs.identity(link) else { return };
-        self.versions.insert(identity.raft_id, identity.ledger);
         let raft_id = identity.raft_id;
         let run = identity.run.clone();
         if self.incarnations.insert(raft_id, run.clone()).is_some_and(|before| before != run) {

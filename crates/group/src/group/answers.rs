@@ -52,8 +52,7 @@ impl ConsensusGroup {
             (Body::FleetChange(change), _) => self.answer_app_change(reply, change, Vec::new()),
             (Body::LoanAction(action), _) => self.loan_done(reply, action, index),
             (Body::Members(action), ApplyResult::Admitted(raft_id)) => {
-                let (Some(active), MembersAction::Admit(admit)) = (&mut self.active, &**action) else { return };
-                active.versions.insert(*raft_id, admit.ledger);
+                let (Some(active), MembersAction::Admit(_)) = (&self.active, &**action) else { return };
                 let group_id = active.membership.group_id.clone();
                 let key = active.membership.key.clone();
                 let members = self.members().into_iter().map(|(member, _)| member).collect();

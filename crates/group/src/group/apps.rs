@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::LogLevel;
 use mutirao_state_machine::links::Reply;
-use mutirao_wire::apps::{AppChange, AppChanged, Declaration};
+use mutirao_wire::apps::{AppChange, AppChanged};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, AppName, Body, Command, ErrorAnswer, ErrorCode, ServerId, literal};
 
@@ -15,12 +15,6 @@ use crate::apps::IncidentCounts;
 use crate::apps::changes::{apply_change, differences, not_found};
 use crate::election::RaftRefusal;
 use crate::ledger::{InstanceLease, LedgerApps};
-
-/// The first [`mutirao_wire::LEDGER_VERSION`] that stores apps.
-const APPS_VERSION: u64 = 3;
-
-/// The first ledger version that supports the settings of [`mutirao_wire::apps::Spec::newer_option`].
-const APP_OPTIONS_VERSION: u64 = 4;
 
 impl ConsensusGroup {
     /// The apps, as far as this node knows.
@@ -90,24 +84,10 @@ impl ConsensusGroup {
     }
 
     fn change_app(&mut self, change: &AppChange, pending: PendingRequest, now: Time) {
-        let Some(active) = &self.active else { return };
-        // An older master blocks only changes that declare an app's settings. Other changes stay possible, so that
-        // running apps can still be controlled after an older master joins.
-        let older_than = |needed| active.members_older_than(needed).next().filter(|_| change.declaration().is_some());
-        if let Some(older) = older_than(APPS_VERSION) {
-            let detail =
-                format!("{} runs a version that does not support apps; update it first", self.member_label(older));
-            return self.refuse(&pending, ErrorCode::WrongState, &detail);
-        }
         let (old, new) = match apply_change(self.apps(), change) {
             Ok(new) => (self.apps().records.get(change.name()), new),
             Err((code, detail)) => return self.refuse(&pending, code, &detail),
         };
-        if let Some((older, option)) = older_than(APP_OPTIONS_VERSION).zip(new.current.spec.newer_option()) {
-            let detail =
-                format!("{} runs a version that would ignore {option}; update it first", self.member_label(older));
-            return self.refuse(&pending, ErrorCode::WrongState, &detail);
-        }
         if change.is_dry_run() || old == Some(&new) {
             let changes = differences(old, &new);
             return self.answer_app_change(pending.reply, change, changes);
@@ -125,8 +105,7 @@ impl ConsensusGroup {
 
     pub(super) fn answer_app_change(&mut self, reply: Reply, change: &AppChange, changes: Vec<String>) {
         let revision = self.apps().records.get(change.name()).map_or(0, |record| record.current.number);
-        let newer = change.declaration().is_some_and(Declaration::has_newer_option);
-        self.answer(reply, Body::FleetChanged(Box::new(literal!(AppChanged { revision, changes, newer }))));
+        self.answer(reply, Body::FleetChanged(Box::new(literal!(AppChanged { revision, changes, newer: true }))));
     }
 
     /// Called when the app records change or this node becomes leader.

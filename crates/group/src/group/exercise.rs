@@ -25,7 +25,7 @@ use mutirao_state_machine::LogLevel;
 use mutirao_state_machine::masters::{MasterView, PeerContact, RegistryView, Responder};
 use mutirao_wire::exercise::ExerciseAnswer;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Body, Command, ErrorCode, LedgerItem, RaftId};
+use mutirao_wire::{Address, Body, Command, LedgerItem, RaftId};
 
 use super::GroupNotice;
 use super::active_member::ActiveMember;
@@ -59,8 +59,6 @@ struct ExerciseInquiry {
     /// When to ask next. [`Time::FAR`] while a question is pending.
     due: Time,
     answer: Option<ExerciseAnswer>,
-    /// Whether the master has a group but runs a release that does not support the query.
-    is_older: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -80,10 +78,6 @@ impl ExerciseReview {
         self.answer(address).is_some_and(|answer| answer.exercise && answer.group == group)
     }
 
-    fn cannot_answer(&self, contact: &PeerContact) -> bool {
-        contact.responder == Responder::ThirdParty || self.inquiries.get(&contact.address).is_some_and(|it| it.is_older)
-    }
-
     /// Whether the master at this address has answered that it is not in the group.
     fn is_outsider(&self, active: &ActiveMember, address: &Address) -> bool {
         self.answer(address).is_some_and(|answer| match &answer.group_id {
@@ -100,9 +94,7 @@ impl ExerciseReview {
         if self.answer(&contact.address).is_some() {
             return !self.is_outsider(active, &contact.address);
         }
-        let is_unanswered = matches!(contact.responder, Responder::Master(_)) && !self.cannot_answer(contact);
-        is_unanswered
-            || contact.responder == Responder::Master(Some(active.membership.group_id.clone()))
+        matches!(contact.responder, Responder::Master(_))
             || contact.server_id.as_ref().is_some_and(|id| active.ledger.member_by_server(id).is_some())
             || active.has_member_at(&contact.address)
     }
@@ -221,7 +213,7 @@ impl ConsensusGroup {
             return None;
         }
         if !named().any(|it| review.may_be_member(active, it)) {
-            let makes_way = has_partner || self.is_local() && named().any(|it| review.cannot_answer(it));
+            let makes_way = has_partner || self.is_local() && named().any(|it| it.responder == Responder::ThirdParty);
             return makes_way.then(|| "none of this node's --peer addresses is a member of that group".to_owned());
         }
         let new =
@@ -232,24 +224,11 @@ impl ConsensusGroup {
     /// Handles the response to [`GroupNotice::AskExercise`], or `None` if there was none.
     pub fn on_exercise_answer(&mut self, address: &Address, body: Option<Body>, now: Time) {
         let Some(inquiry) = self.review.as_mut().and_then(|review| review.inquiries.get_mut(address)) else { return };
-        let is_older = matches!(body, Some(Body::MembersAnswer(_)));
         let answer = match body {
             Some(Body::ExerciseAnswer(answer)) => Some(*answer),
-            // An older release answers `NoGroup` if it has no group. Treat that master as a classroom exercise: it has
-            // no ledger, it required no token, and any shared values on it would have reached this master too.
-            Some(Body::Error(error)) if error.code == ErrorCode::NoGroup => {
-                let master =
-                    self.view.masters.iter().find(|master| master.alive && master.address == *address).cloned();
-                master.map(|MasterView { server_id, group, .. }| ExerciseAnswer {
-                    server_id,
-                    group,
-                    group_id: None,
-                    exercise: true,
-                })
-            }
             _ => None,
         };
-        *inquiry = ExerciseInquiry { due: now + QUERY_INTERVAL, answer, is_older };
+        *inquiry = ExerciseInquiry { due: now + QUERY_INTERVAL, answer };
     }
 
     /// Handles the result of [`GroupNotice::Archive`]. On failure, the group is kept and archiving is retried.

@@ -13,24 +13,15 @@
 //!   FENCE of clients = index of the grant + AHEAD        AHEAD = max(every AHEAD before, microseconds since 1970 - index)
 //! ```
 //!
-//! Members running version 0.1 ignore `AHEAD`, and would issue smaller fencing tokens as leaders. `AHEAD` therefore
-//! stays 0 until all members support it. A version 0.1 member that joins later gets no votes as long as another member
-//! can lead.
-//!
 //! Times before 2026 and after 2112 are ignored as wrong.
 
 use std::time::Duration;
 
 use mutirao_state_machine::LogLevel;
+use mutirao_wire::Lease;
 use mutirao_wire::time::{Time, micros};
-use mutirao_wire::{Elect, ElectKind, Lease, RaftId};
 
-use super::active_member::ActiveMember;
 use super::state_machine::ConsensusGroup;
-use crate::election::RaftMessage;
-
-/// The first [`mutirao_wire::LEDGER_VERSION`] that supports `AHEAD` and `BACK`.
-const FENCE_OFFSET_VERSION: u64 = 2;
 
 /// The start of 2026, as Unix time. An earlier time means that the clock was never set.
 const MIN_PLAUSIBLE_TIME: Duration = Duration::from_secs(1_767_225_600);
@@ -79,34 +70,6 @@ pub(super) enum TickClaim {
     TooFarAhead(String),
 }
 
-impl ActiveMember {
-    /// A member that supports neither fencing token offsets (`AHEAD`) nor claims of an earlier tick (`BACK`). Members
-    /// whose version is unknown do not count.
-    fn older_member(&self) -> Option<RaftId> {
-        self.members_older_than(FENCE_OFFSET_VERSION).find(|id| *id != self.membership.raft_id)
-    }
-
-    /// The members that are known to understand only ledger versions before `version`.
-    pub(super) fn members_older_than(&self, version: u64) -> impl Iterator<Item = RaftId> {
-        self.ledger.members().map(|(raft_id, _)| raft_id).filter(move |id| self.is_older_than(*id, version))
-    }
-
-    fn is_older_than(&self, raft_id: RaftId, version: u64) -> bool {
-        self.versions.get(&raft_id).is_some_and(|known| *known < version)
-    }
-
-    /// Whether this is a vote request from a version 0.1 member, which would issue smaller fencing tokens, while this
-    /// member's log is recent enough to lead instead.
-    pub(super) fn would_lower_fences(&self, peer_message: &RaftMessage) -> bool {
-        let RaftMessage::Elect(Elect { envelope, kind }) = peer_message else { return false };
-        let ElectKind::Vote { last_log_index, last_log_term, transfer: false, .. } = kind else { return false };
-        let own = self.engine.last();
-        self.ledger.fence_offset() > 0
-            && self.is_older_than(envelope.from, FENCE_OFFSET_VERSION)
-            && own >= (*last_log_term, *last_log_index)
-    }
-}
-
 impl ConsensusGroup {
     /// Records a reading of this machine's wall clock, as Unix time.
     pub fn set_wall_clock(&mut self, unix: Duration, now: Time) {
@@ -124,9 +87,6 @@ impl ConsensusGroup {
         let unix = self.wall.unix(now).map_or(0, micros);
         let Some(active) = &mut self.active else { return 0 };
         let before = active.fence_offset.max(active.ledger.fence_offset());
-        if before == 0 && active.older_member().is_some() {
-            return 0;
-        }
         // `before` also covers the offsets of entries that are proposed but not yet applied, so the offset never
         // decreases.
         active.fence_offset = before.max(unix.saturating_sub(active.ledger.index()));
@@ -138,7 +98,7 @@ impl ConsensusGroup {
     /// runs.
     pub(super) fn client_lease(&self, lease: Lease) -> Lease {
         let fence = lease.fence.saturating_add(self.ledger().fence_offset_of(&lease.name));
-        let tick = if self.may_rewind_tick(lease.tick) { 0 } else { lease.tick };
+        let tick = if self.wall.is_far_ahead(lease.tick) { 0 } else { lease.tick };
         Lease { fence, tick, ..lease }
     }
 
@@ -164,24 +124,6 @@ impl ConsensusGroup {
         }
         let is_now = Duration::from_secs(tick) + MAX_CLOCK_SKEW > unix;
         let claimed = self.ledger().lease(name).map_or(0, |lease| lease.tick);
-        if is_now && self.may_rewind_tick(claimed) { TickClaim::Rewind } else { TickClaim::Next }
-    }
-
-    /// Checks that all members support resetting a schedule's last claimed run (its tick). The error names a member
-    /// that does not.
-    pub(super) fn check_tick_reset(&self) -> Result<(), String> {
-        match self.active.as_ref().and_then(|active| active.older_member()) {
-            None => Ok(()),
-            Some(older) => Err(format!(
-                "{} runs version 0.1, which cannot reset a schedule; update it first, or use another schedule name",
-                self.member_label(older)
-            )),
-        }
-    }
-
-    /// Whether the claimed run `claimed` may be replaced by an earlier one: it is so far in the future that a clock was
-    /// wrong, and all members support going back.
-    fn may_rewind_tick(&self, claimed: u64) -> bool {
-        self.wall.is_far_ahead(claimed) && self.active.as_ref().is_some_and(|active| active.older_member().is_none())
+        if is_now && self.wall.is_far_ahead(claimed) { TickClaim::Rewind } else { TickClaim::Next }
     }
 }

@@ -6,8 +6,8 @@ use mutirao_state_machine::{GroupWrite, LinkId, LogLevel, Membership, StoredGrou
 use mutirao_wire::facts::Facts;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Address, Admission, Admit, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, LEDGER_VERSION, LedgerEntry,
-    LedgerItem, MembersAction, Message, NewMember, RaftId, RequestId, ServerId, SettingName,
+    Address, Admission, Admit, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, LedgerEntry, LedgerItem,
+    MembersAction, Message, NewMember, RaftId, RequestId, ServerId, SettingName,
 };
 
 use super::GroupNotice;
@@ -55,7 +55,7 @@ impl ConsensusGroup {
                 self.join_request = Some((link, now + JOIN_RETRY_DELAY));
                 let LocalNode { server_id, name, address, group } = self.own.clone();
                 let state_id = self.state_id.clone();
-                let admit = Admit { server_id, name, address, group, state_id, ledger: LEDGER_VERSION };
+                let admit = Admit { server_id, name, address, group, state_id };
                 let body = Body::Members(Box::new(MembersAction::Admit(Box::new(admit))));
                 self.out.send(link, Message { id: RequestId::new(ADMIT_ID), body });
             }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LinkId, Membership};
 use mutirao_wire::time::Time;
-use mutirao_wire::{GroupId, LEDGER_VERSION, Proof, RaftId, Refuses, ServerId};
+use mutirao_wire::{GroupId, Proof, RaftId, Refuses, ServerId};
 
 use super::secret::{Entropy, HandshakeRole, ProofClaim};
 
@@ -30,9 +30,6 @@ pub(super) struct MemberIdentity {
     pub(super) server_id: ServerId,
     /// A random id of the node's process.
     pub(super) run: String,
-    /// The ledger version that the node supports; see [`LEDGER_VERSION`]. It is not signed, because version 0.1 does
-    /// not send it.
-    pub(super) ledger: u64,
 }
 
 impl MemberIdentity {
@@ -53,12 +50,7 @@ pub(super) struct OwnIdentity<'a> {
 
 impl OwnIdentity<'_> {
     fn identity(&self) -> MemberIdentity {
-        MemberIdentity {
-            raft_id: self.membership.raft_id,
-            server_id: self.server_id.clone(),
-            run: self.run.to_owned(),
-            ledger: LEDGER_VERSION,
-        }
+        MemberIdentity { raft_id: self.membership.raft_id, server_id: self.server_id.clone(), run: self.run.to_owned() }
     }
 }
 
@@ -131,8 +123,8 @@ impl LinkProofs {
         self.links
             .insert(link, ProofState::Challenged { asked: challenge.clone(), retry_at: now + CHALLENGE_RETRY_DELAY });
         let group_id = me.membership.group_id.clone();
-        let MemberIdentity { raft_id, server_id, run, ledger } = me.identity();
-        Some(Proof::Challenge { group_id, raft_id, server_id, run, challenge, ledger })
+        let MemberIdentity { raft_id, server_id, run } = me.identity();
+        Some(Proof::Challenge { group_id, raft_id, server_id, run, challenge })
     }
 
     /// Answers a challenge on an accepted link. If `refuses` is set, the answer also tells the other node why it is not
@@ -146,7 +138,7 @@ impl LinkProofs {
         entropy: &mut Entropy,
         now: Time,
     ) -> Result<Proof, ProofError> {
-        let Proof::Challenge { group_id, raft_id, server_id, run, challenge, ledger } = proof else {
+        let Proof::Challenge { group_id, raft_id, server_id, run, challenge } = proof else {
             return Err(ProofError::Wrong);
         };
         if *group_id != me.membership.group_id {
@@ -161,8 +153,7 @@ impl LinkProofs {
             }
             self.accepted += 1;
         }
-        let initiator =
-            MemberIdentity { raft_id: *raft_id, server_id: server_id.clone(), run: run.clone(), ledger: *ledger };
+        let initiator = MemberIdentity { raft_id: *raft_id, server_id: server_id.clone(), run: run.clone() };
         let countered = entropy.challenge();
         let accepter = me.identity();
         let claim = ProofClaim {
@@ -174,12 +165,12 @@ impl LinkProofs {
             countered: &countered,
         };
         let proof = claim.prove(&me.membership.key);
-        let MemberIdentity { raft_id, server_id, run, ledger } = accepter;
+        let MemberIdentity { raft_id, server_id, run } = accepter;
         let group_id = me.membership.group_id.clone();
         let challenge = countered.clone();
         let asked = claim.asked.to_owned();
         self.links.insert(link, ProofState::Countered { party: initiator, asked, countered, at: now, refuses });
-        Ok(Proof::Counter { group_id, raft_id, server_id, run, challenge, proof, refuses, ledger })
+        Ok(Proof::Counter { group_id, raft_id, server_id, run, challenge, proof, refuses })
     }
 
     /// Checks the answer to a challenge on a link that this node opened. Unless it is a refusal, the link leads to a
@@ -190,15 +181,14 @@ impl LinkProofs {
         proof: &Proof,
         me: OwnIdentity<'_>,
     ) -> Result<CounterOutcome, ProofError> {
-        let Proof::Counter { group_id, raft_id, server_id, run, challenge, proof, refuses, ledger } = proof else {
+        let Proof::Counter { group_id, raft_id, server_id, run, challenge, proof, refuses } = proof else {
             return Err(ProofError::Wrong);
         };
         let Some(ProofState::Challenged { asked, .. }) = self.links.get(&link) else { return Err(ProofError::Wrong) };
         if *group_id != me.membership.group_id {
             return Err(ProofError::OtherGroup(group_id.clone()));
         }
-        let identity =
-            MemberIdentity { raft_id: *raft_id, server_id: server_id.clone(), run: run.clone(), ledger: *ledger };
+        let identity = MemberIdentity { raft_id: *raft_id, server_id: server_id.clone(), run: run.clone() };
         let claim = ProofClaim {
             end: HandshakeRole::Accepter { refuses: *refuses },
             group_id: me.membership.group_id.as_str(),

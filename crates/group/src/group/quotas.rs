@@ -1,8 +1,8 @@
 //! Reserves part of the lease table and of the pending requests for the group's own use, so that clients cannot exhaust
 //! them.
 //!
-//! The leader checks these quotas before it proposes an entry, so the ledger's own rules remain compatible with older
-//! members.
+//! The leader checks these quotas before it proposes an entry, so that the rules by which stored entries are applied
+//! never change.
 
 use mutirao_wire::{Body, LeaseAction, MAX_LEASES};
 

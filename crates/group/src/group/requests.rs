@@ -235,10 +235,7 @@ impl ConsensusGroup {
                         let tick = *tick;
                         match self.classify_tick(&name, tick, now) {
                             TickClaim::TooFarAhead(_) => return self.requests.delay(pending, now),
-                            TickClaim::Next if *back => match self.check_tick_reset() {
-                                Ok(()) => Command::Tick { name, fence, tick, back: true },
-                                Err(detail) => return self.refuse(&pending, ErrorCode::WrongState, &detail),
-                            },
+                            TickClaim::Next if *back => Command::Tick { name, fence, tick, back: true },
                             TickClaim::Next => Command::Tick { name, fence, tick, back: false },
                             TickClaim::Rewind => Command::Tick { name, fence, tick, back: true },
                         }
@@ -472,8 +469,7 @@ impl ConsensusGroup {
         }
     }
 
-    /// Tells the leader that the client of a forwarded lease request has disconnected. A version 0.1 leader rejects
-    /// this, so the lease is granted and later expires.
+    /// Tells the leader that the client of a forwarded lease request has disconnected.
     pub(super) fn abandon(&mut self, leader_link: LinkId, id: RequestId, pending: PendingRequest) {
         let Body::Lease(request) = pending.body else { return };
         let LeaseAction::Acquire { holder, .. } = request.action else { return };

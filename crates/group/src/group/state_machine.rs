@@ -469,7 +469,7 @@ impl ConsensusGroup {
         }
         active.last_seen.insert(from, now);
         // While two processes use this node's id, it takes no part in elections.
-        if active.duplicate_until.is_some() || active.would_lower_fences(&peer_message) {
+        if active.duplicate_until.is_some() {
             return true;
         }
         if !self.admits(&peer_message, now) {

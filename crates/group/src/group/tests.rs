@@ -531,38 +531,19 @@ fn a_tick_of_a_wrong_clock_is_refused_and_one_that_was_claimed_before_is_forgott
 }
 
 #[test]
-fn users_can_reset_a_tick_of_the_next_hour_unless_a_member_is_too_old() {
+fn users_can_reset_a_tick_of_the_next_hour() {
     let unix = 1_800_000_000;
-    let new = NewMember {
-        server_id: master(3),
-        state_id: id("00000003"),
-        name: "old".to_owned(),
-        address: "10.0.0.3:9101".parse().unwrap(),
-    };
     let commands = [
         Command::Acquire { name: "x".to_owned(), holder: "a".to_owned(), ttl: Duration::from_secs(60), ahead: 0 },
         Command::Tick { name: "x".to_owned(), fence: 2, tick: unix + 1800, back: false },
-        Command::Admit(new),
     ];
     let entry = |(index, command)| LedgerEntry { index, term: 1, what: LedgerItem::Command(Box::new(command)) };
     let entries = (2..).zip(commands).map(entry).collect();
-    let (mut group, now) = leader(StoredGroup { entries, commit: 4, ..stored(1) });
+    let (mut group, now) = leader(StoredGroup { entries, commit: 3, ..stored(1) });
     group.set_wall_clock(Duration::from_secs(unix), now);
     let tick = |back| LeaseAction::Tick { holder: "a".to_owned(), fence: 2, tick: unix, back };
-    let refused = |group: &mut ConsensusGroup, back| match answer(group, tick(back), now) {
-        Body::Error(error) => (error.code, error.detail),
-        other => panic!("{other:?}"),
-    };
-    assert_eq!(refused(&mut group, false).0, ErrorCode::Claimed);
-    let versions = |group: &mut ConsensusGroup, version| {
-        let active = group.active.as_mut().expect("a member");
-        let (raft_id, _) = active.ledger.members().find(|(_, it)| it.name == "old").expect("it was admitted");
-        active.versions.insert(raft_id, version);
-    };
-    versions(&mut group, 1);
-    let (code, detail) = refused(&mut group, true);
-    assert!(code == ErrorCode::WrongState && detail.contains("old at 10.0.0.3:9101 runs version 0.1"), "{detail}");
-    versions(&mut group, mutirao_wire::LEDGER_VERSION);
+    let Body::Error(refused) = answer(&mut group, tick(false), now) else { panic!("a later tick is claimed") };
+    assert_eq!(refused.code, ErrorCode::Claimed);
     assert_eq!(granted(answer(&mut group, tick(true), now)).tick, unix);
 }
 

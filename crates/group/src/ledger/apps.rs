@@ -1,13 +1,10 @@
-//! Stores apps in the ledger as settings and leases. They have no commands of their own, so that older masters can
-//! still read the log.
+//! Stores apps in the ledger as settings and leases. They have no commands of their own.
 //!
 //! | name | command | content |
 //! |---|---|---|
 //! | `mutirao.service:web` | `SET` | the [`AppRecord`] |
 //! | `mutirao.ready:web` | `SET` | the instances that get requests |
 //! | `mutirao.instance:web:0a` | `ACQUIRE` | the lease of an [`InstanceLease`] |
-//!
-//! An older master skips these `SET`s as unknown settings.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -15,8 +15,7 @@
 //! holder was told that it continues. `updated_index` detects this case.
 //!
 //! Clients see a different fencing token: the fence plus an offset that is stored in the entry (see `group::fences`).
-//! Version 0.1 ignores the offset, so no decision here depends on it, and members of both versions compute the same
-//! leases.
+//! No decision here depends on the offset.
 
 use std::time::Duration;
 

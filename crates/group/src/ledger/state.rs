@@ -27,7 +27,7 @@ pub(crate) struct Ledger {
     /// set it).
     pub(super) settings: SortedMap<SettingName, (u64, u64)>,
     pub(super) leases: LeaseTable,
-    /// The largest fencing token offset (`AHEAD`) of any grant. It stays 0 while version 0.1 members grant the leases.
+    /// The largest fencing token offset (`AHEAD`) of any grant.
     pub(super) fence_offset: u64,
     pub(super) workers: WorkerRecords,
     pub(super) apps: LedgerApps,

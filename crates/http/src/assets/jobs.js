@@ -28,11 +28,8 @@ addAskingView('jobs', async (visit, memory) => {
 async function recordAt(JOB_ID, master) {
   /** @type {Fields[]} */
   const jobs = (await ask({ TASK: 'RECORDS', JOB_ID, OUTPUT: true }, master)).JOBS;
-  const job = jobs.find(found => found.JOB_ID === JOB_ID);
-  // An older master ignores JOB_ID and lists its first jobs.
-  const needsResult = job ? job.RESULT_OMITTED : jobs.length > 0;
-  if (!needsResult) return job ? [job] : [];
-  return ask({ TASK: 'RESULT', JOB_ID }, master).then(answer => [{ ...job, ...answer }], () => (job ? [job] : []));
+  if (!jobs[0]?.RESULT_OMITTED) return jobs;
+  return ask({ TASK: 'RESULT', JOB_ID }, master).then(answer => [{ ...jobs[0], ...answer }], () => jobs);
 }
 
 /**

@@ -11,8 +11,6 @@ import { GuestFeed } from './timeline-guests.js';
 const PAUSE_MS = 10;
 /** A round ends after this many pages, so that the running attempts are fetched again. */
 const PAGES = 25;
-/** A master of an older version is asked this seldom. It may have been upgraded. */
-const OLDER_MS = 60000;
 
 export class Feed {
   /** Why the jobs of this master are missing, as the end of a sentence. */
@@ -22,7 +20,6 @@ export class Feed {
   /** Whether the master has left attempts out. */
   hasGaps = false;
   #isBusy = false;
-  #restsUntil = 0;
   /** @type {string | undefined} */
   #next;
   /** What the browser's clock is ahead of the master's. */
@@ -44,7 +41,7 @@ export class Feed {
 
   /** Fetches what is new, unless the last round is still under way. It does not throw. */
   async round() {
-    if (this.#isBusy || present() < this.#restsUntil) return;
+    if (this.#isBusy) return;
     this.#isBusy = true;
     try {
       const { began } = await this.#list(true, undefined);
@@ -56,10 +53,7 @@ export class Feed {
       this.trouble = '';
       this.bars.endUnseen(this.master, began);
     } catch (error) {
-      const { message, code } = /** @type {Error & { code?: string }} */ (error);
-      const isOlder = code === 'UNKNOWN_TASK';
-      if (isOlder) this.#restsUntil = present() + OLDER_MS;
-      this.fail(isOlder ? 'that master runs an older version' : message.replace(/\.$/, ''));
+      this.fail(/** @type {Error} */ (error).message.replace(/\.$/, ''));
     }
     this.#isBusy = false;
   }

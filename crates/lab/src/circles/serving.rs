@@ -130,9 +130,6 @@ pub(super) fn record_contact(
 /// Redeems a circle invitation. The first request only finds out which circle it is for, because the sender may not
 /// have a lab yet.
 fn on_invitation(home: &LabHome, lab: &mut LabState, request: &AdmissionRequest, sender: Option<&str>) -> ServeResult {
-    if !request.knows_circles {
-        return refusal("this invitation is for a circle, which this release cannot join; upgrade, and join again");
-    }
     let mut invitations: IssuedInvitations = home.load()?;
     let invitation = invitations.invitations.get_mut(&invitation_key(&request.invitation));
     let Some((Some(circle), invitation)) = invitation.map(|invitation| (invitation.circle.clone(), invitation)) else {

@@ -38,7 +38,7 @@ const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Durat
 const CIRCLE_RECONNECT_DELAY: Duration = Duration::from_secs(10);
 const CIRCLE_FAST_RETRIES: u32 = 30;
 
-/// The delay before reconnecting to a master that answered with an error, as older versions do.
+/// The delay before reconnecting to a master that answered with an error.
 const REFUSAL_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Maximum number of links. Each of the 256 members of a group needs two.
@@ -94,14 +94,6 @@ pub(super) struct SlotPartner {
     pub(super) is_recognised: bool,
     /// Whether the partner accepts jobs from other machines without authentication.
     pub(super) is_open: bool,
-    /// Whether the partner accepts progress reports for its jobs.
-    pub(super) accepts_progress: bool,
-    /// Whether the partner accepts reports that a job gets almost no CPU.
-    pub(super) accepts_starved: bool,
-    pub(super) accepts_raise: bool,
-    pub(super) accepts_series: bool,
-    /// Whether the partner supports resource needs.
-    pub(super) accepts_needs: bool,
     /// Whether both sides sent `QUIET`, agreeing to infrequent keepalives while idle.
     pub(super) is_quiet: bool,
     /// The token for file connections to a lender that relays files.
@@ -325,11 +317,6 @@ impl SlotLinks {
             name,
             is_recognised: known_address.is_some(),
             address: entry.outbound_address.clone().or(known_address).unwrap_or(Address { host: known.host, port }),
-            accepts_progress: hello.accepts_progress,
-            accepts_starved: hello.accepts_starved,
-            accepts_raise: hello.accepts_raise,
-            accepts_series: hello.accepts_series,
-            accepts_needs: hello.accepts_needs,
             is_quiet: hello.is_quiet && self.is_in_circle(link),
             // The token is sent in an HTTP request head, so it must be validated.
             transfer_token: hello

@@ -17,8 +17,8 @@ pub(super) const MAX_LISTED: usize = 32;
 
 pub(super) const NO_COMMANDS: &str = "runs no commands for an unprotected master that anybody can reach";
 pub(super) const CANNOT_SANDBOX: &str =
-    "has no worker that can confine commands (that needs a recent release on Linux, or --lend-unconfined)";
-const TOO_OLD: &str = "has no worker that is new enough for the options of a job";
+    "has no worker that can confine commands (that needs Linux with Landlock, or --lend-unconfined)";
+const UNSUPPORTED: &str = "has no worker that supports the options of a job";
 const TOO_SMALL: &str = "has no worker for a job that needs ";
 const NOT_ALLOWED: &str = "does not allow ";
 
@@ -27,7 +27,7 @@ pub(super) fn method_not_allowed(method: &QualifiedMethod) -> String {
 }
 
 pub(super) fn needs_unmet(needs: &Needs) -> String {
-    if needs.is_large() { format!("{TOO_SMALL}{needs}") } else { TOO_OLD.to_owned() }
+    if needs.is_large() { format!("{TOO_SMALL}{needs}") } else { UNSUPPORTED.to_owned() }
 }
 
 /// Creates a refusal that applies to all jobs.

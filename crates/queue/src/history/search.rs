@@ -173,8 +173,8 @@ impl HistorySearches {
                 let Some((master, _)) = search.take_peer(link) else { return };
                 search.add(master, *page, now);
             }
-            Body::Error(error) if error.code != ErrorCode::UnknownTask => search.fail(link, &error.detail),
-            _ => search.fail(link, "that master is too old to keep a history"),
+            Body::Error(error) => search.fail(link, &error.detail),
+            _ => search.fail(link, "that master did not answer with its history"),
         }
         self.tick(now);
     }

@@ -274,7 +274,7 @@ impl Reactor {
                     && welcome.open.is_none()
                     && !self.core.view().config().commands_for_anybody
                 {
-                    // Version 0.1 masters do not report whether other machines can reach them. For a local master,
+                    // Third-party masters do not report whether other machines can reach them. For a local master,
                     // check its listening port instead.
                     let master = connection.stream.socket().peer_addr().ok();
                     let near = master.filter(|master| master.ip().to_canonical().is_loopback());

@@ -70,7 +70,7 @@ fn neither_large_nor_small_jobs_crowd_out_another_user() {
 
 #[test]
 fn a_desktop_that_is_not_lent_gets_only_its_owners_jobs() {
-    let mut bench = Bench::new(0, &json!({"MEMORY": 1, "OWNERS": ["ana"], "OWNER_SLOTS": 2, "NOT_LENT": "paused"}));
+    let mut bench = Bench::new(2, &json!({"MEMORY": 1, "OWNERS": ["ana"], "NOT_LENT": "paused"}));
     assert!(bench.submit("other", json!({"OWNER": "bob"})).is_empty());
     assert!(bench.submit("unnamed", json!({})).is_empty());
     assert_eq!(bench.submit("own", json!({"OWNER": "ana"})), ["own"]);

@@ -39,10 +39,10 @@ fn jobs_that_wait_for_a_gpu_or_fit_nowhere_keep_no_slot_idle() {
 }
 
 #[test]
-fn an_older_worker_gets_no_job_with_needs() {
+fn a_worker_that_reports_no_resources_gets_no_job_with_needs() {
     let mut bench = Bench::new(4, &Value::Null);
     assert!(bench.submit("large", json!({"SLOTS": 2})).is_empty());
-    assert!(bench.why("large").contains("too old"));
+    assert!(bench.why("large").contains("do not support its options"));
     assert_eq!(bench.submit("plain", json!({})), ["plain"]);
 }
 

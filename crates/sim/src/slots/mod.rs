@@ -6,7 +6,7 @@
 //! Every fourth loan world, starting at seed 1, is dedicated to slot lending. Its workers have several slots and
 //! different services. Its jobs are short or long, and arrive in bursts, some of them after the faults. Most other job,
 //! replication and loan worlds lend slots too. Some masters use the threshold rule instead, and some masters and
-//! workers act like older versions that lack slot lending. In some worlds, the last master is a neighbour from another
+//! workers lack slot lending, like third-party ones. In some worlds, the last master is a neighbour from another
 //! cluster.
 //!
 //! | module | invariants |

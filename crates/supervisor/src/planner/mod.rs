@@ -98,9 +98,6 @@ pub(crate) struct MachineStatus {
     pub(crate) is_master_ready: bool,
     /// Whether the worker has reached the end of its [lifetime](crate::lifetime).
     pub(crate) has_worker_ended: bool,
-    /// Why the running nodes cannot switch to a new configuration or executable yet, as a message for the machine's
-    /// owner.
-    pub(crate) upgrade_blocker: Option<String>,
     pub(crate) is_standby_wanted: bool,
     pub(crate) is_standby_running: bool,
 }
@@ -149,12 +146,6 @@ pub(crate) enum SupervisorAction {
     },
     /// Remove `NAME.wanted`, which tells the process to stop. Do not wait for it.
     RequestStop(ManagedProcess),
-    /// Postpone a restart by writing `NODE.waiting` instead of `NODE.wanted`.
-    Postpone {
-        node: MemberRole,
-        revision: String,
-        reason: String,
-    },
     StartNode {
         node: MemberRole,
         revision: String,
@@ -309,20 +300,13 @@ impl SupervisorPlanner {
         let afterwards = mem::take(&mut self.actions);
         let mut delay = POLL_INTERVAL;
         for (node, status) in [(MemberRole::Master, &observed.master), (MemberRole::Worker, &observed.worker)] {
-            if let Some(reason) = observed.upgrade_blocker.clone()
-                && status.is_running
-            {
-                self.actions.push_back(SupervisorAction::Postpone { node, revision: status.revision.clone(), reason });
-                // Poll less often, because each check whether the upgrade is still blocked opens a connection to the
-                // master.
-                delay += POLL_INTERVAL * 2;
-            } else if status.is_wanted {
+            if status.is_wanted {
                 self.keep_running(node, status, observed, now);
             } else {
                 self.request_stop(node);
             }
         }
-        if self.master.has_child && !observed.is_master_ready && observed.upgrade_blocker.is_none() {
+        if self.master.has_child && !observed.is_master_ready {
             delay = startup_poll_interval(self.master.since_start(now));
         }
         self.delay = Some(delay);

@@ -31,7 +31,6 @@ struct SupervisorSim {
     revision: String,
     is_down: bool,
     has_worker_ended: bool,
-    upgrade_blocker: Option<String>,
     is_disk_full: bool,
     is_program_missing: bool,
     /// The `.wanted` files.
@@ -142,7 +141,6 @@ impl SupervisorSim {
             worker: status(Worker),
             is_master_ready: self.is_master_ready(),
             has_worker_ended: self.has_worker_ended,
-            upgrade_blocker: self.upgrade_blocker.clone(),
             is_standby_wanted: self.configured.contains(&Standby),
             is_standby_running: self.has_run_for(Standby, LOCK_DELAY),
         }
@@ -183,7 +181,6 @@ impl SupervisorSim {
             SupervisorAction::SetRevision { node, revision } => {
                 let process = ManagedProcess::from_role(node);
                 assert!(process == Master || !self.configured.contains(&Master) || self.is_master_ready());
-                assert!(self.upgrade_blocker.is_none() || !self.has_run_for(process, LOCK_DELAY));
                 self.write_wanted(process, revision)?;
             }
             SupervisorAction::StartNode { .. } if self.is_program_missing => {
@@ -309,21 +306,6 @@ fn a_new_supervisor_adopts_running_nodes_and_restarts_them_after_a_crash() {
 }
 
 #[test]
-fn a_busy_worker_of_an_older_release_postpones_the_upgrade_of_both_nodes() {
-    let mut sim = SupervisorSim::settled(&[Master, Worker]);
-    sim.upgrade_blocker = Some("It runs a job.".to_owned());
-    sim.up("b");
-    sim.changes_until = Time::FAR;
-    sim.run(4 * SECOND);
-    assert_eq!(sim.revisions(), [(Master, "a"), (Worker, "a")]);
-    let notes = sim.times(|action| matches!(action, SupervisorAction::Postpone { node: MemberRole::Worker, .. }));
-    assert_eq!(gaps_in_millis(&notes), [1000; 3]);
-    sim.upgrade_blocker = None;
-    sim.run(3 * SECOND);
-    assert_eq!(sim.revisions(), [(Master, "b"), (Worker, "b")]);
-}
-
-#[test]
 fn a_worker_at_the_end_of_its_lifetime_stays_down() {
     let mut sim = SupervisorSim::settled(&[Master, Worker]);
     sim.has_worker_ended = true;
@@ -390,7 +372,7 @@ proptest! {
 
     #[test]
     fn the_invariants_hold_through_any_faults_and_the_machine_recovers(
-        events in prop::collection::vec((0..10, 0..12_usize, 0..1500_u64), 0..40),
+        events in prop::collection::vec((0..9, 0..12_usize, 0..1500_u64), 0..40),
     ) {
         let mut sim = SupervisorSim::new(&[Master, Worker]);
         for (event, choice, millis) in events {
@@ -401,8 +383,7 @@ proptest! {
                 4 => sim.replace_supervisor(),
                 5 => sim.is_disk_full = choice < 4,
                 6 => sim.is_program_missing = choice < 4,
-                7 => sim.upgrade_blocker = (choice < 4).then(String::new),
-                8 => sim.has_worker_ended = choice < 4,
+                7 => sim.has_worker_ended = choice < 4,
                 _ => sim.stop(StopReason::Signal { is_down: false }),
             }
             sim.touch();
@@ -414,7 +395,6 @@ proptest! {
         }
         sim.is_disk_full = false;
         sim.is_program_missing = false;
-        sim.upgrade_blocker = None;
         sim.has_worker_ended = false;
         sim.up("c");
         sim.run(15 * SECOND);

@@ -140,10 +140,7 @@ impl SlurmAgent {
                 log(&self.home, &format!("slurm: {error}"));
             }
         }
-        match answers {
-            Err(reason @ DemandError::TooOld) => publish_status(&self.home, Some(&reason.to_string())),
-            _ => publish_status(&self.home, self.last_error()),
-        }
+        publish_status(&self.home, self.last_error())
     }
 
     fn last_error(&self) -> Option<&str> {
@@ -175,12 +172,6 @@ impl SlurmAgent {
         let mut most_jobs = vec![0; self.busiest_masters.len()];
         self.unserved_reason = None;
         for (master, backlog) in backlogs.iter() {
-            if backlog.further.len() < self.state.other_kinds.len() {
-                self.unserved_reason = Some(
-                    "a master runs an earlier release, which uses only the first --sbatch value; upgrade that master"
-                        .to_owned(),
-                );
-            }
             let shares = [&backlog.first].into_iter().chain(&backlog.further);
             for (kind, (share, demand)) in shares.zip(&mut report.kinds).enumerate() {
                 demand.jobs = demand.jobs.saturating_add(share.jobs);

@@ -41,12 +41,10 @@ pub(super) struct DemandQuery {
 }
 
 /// Why no master has answered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum DemandError {
     #[error("no master answers")]
     Unreachable,
-    #[error("no allocation is requested until a master is upgraded to a release that supports --slurm")]
-    TooOld,
     #[error("the lab has revoked this machine's membership, so no Slurm allocations are requested")]
     Revoked,
 }
@@ -93,7 +91,7 @@ impl DemandPoller {
             let started_at = Instant::now();
             match profile.clone().request(Some(id), &request).map(|answer| answer.slurm) {
                 Ok(Some(backlog)) => _ = backlogs.insert(id.clone(), serde_json::from_value(backlog)?),
-                Ok(None) => reason = reason.max(DemandError::TooOld),
+                Ok(None) => {}
                 Err(CredentialError::Revoked) => reason = DemandError::Revoked,
                 Err(_) => {
                     let backoff = (started_at.elapsed() * BACKOFF_FACTOR).min(Duration::from_secs(60));

@@ -235,7 +235,6 @@ pub fn requests_signal(machine: &MachineConfig) -> bool {
 }
 
 /// Waits until no worker runs on this login node, and tells the masters which workers its allocations will provide.
-/// Fails if the masters run a release that is too old to report waiting jobs.
 pub fn announce(home: &LabHome, machine: &MachineConfig, cli: CliHooks) -> LabResult<()> {
     let Some(site) = &machine.slurm else { return Ok(()) };
     if machine.max_allocations().is_none() {
@@ -251,10 +250,8 @@ pub fn announce(home: &LabHome, machine: &MachineConfig, cli: CliHooks) -> LabRe
     let query =
         demand::DemandQuery { first_kind, other_kinds, status: agent::WAITING_TEXT.to_owned(), workers: Vec::new() };
     agent::publish_status(home, None)?;
-    match demand::DemandPoller::default().poll(home, machine, &query)? {
-        Err(reason @ demand::DemandError::TooOld) => Err(format!("this machine is up, but {reason}"))?,
-        _ => Ok(()),
-    }
+    // If no master answers, the agent announces them later.
+    demand::DemandPoller::default().poll(home, machine, &query).map(drop)
 }
 
 /// Cancels all our allocations, and gives their workers time to return their jobs. No new allocation is requested until

@@ -34,7 +34,7 @@ use crate::log_file::ErrorFilter;
 use crate::machine::MachineConfig;
 use crate::planner::ManagedProcess;
 use crate::readiness::startup_poll_interval;
-use crate::waiting::{self, DRAINABLE_LOCK, SKIP_DRAIN_FILE};
+use crate::waiting::{self, SKIP_DRAIN_FILE};
 use crate::watchdog::SupervisorWatchdog;
 use crate::{CliHooks, SUPERVISOR, launch};
 
@@ -70,15 +70,14 @@ pub struct SupervisedNode {
 }
 
 impl SupervisedNode {
-    /// Takes the node's locks, which the caller must keep until the node exits. Returns `None` if this process was not
+    /// Takes the node's lock, which the caller must keep until the node exits. Returns `None` if this process was not
     /// started by a supervisor. Fails if a node with the same role is already running in this lab directory.
-    pub fn claim(is_worker: bool, cli: CliHooks) -> LabResult<Option<(SupervisedNode, Vec<File>)>> {
+    pub fn claim(is_worker: bool, cli: CliHooks) -> LabResult<Option<(SupervisedNode, File)>> {
         let variable = env::var(SUPERVISED_VARIABLE).unwrap_or_default();
         let Some((revision, dir)) = variable.split_once(' ') else { return Ok(None) };
         let home = LabHome(dir.into());
         let node = if is_worker { MemberRole::Worker } else { MemberRole::Master };
-        let mut locks = Vec::from_iter(is_worker.then(|| home.lock_instance(DRAINABLE_LOCK)).transpose()?);
-        locks.insert(0, home.lock_instance(node.as_str())?);
+        let lock = home.lock_instance(node.as_str())?;
         Ok(Some((
             SupervisedNode {
                 home,
@@ -97,7 +96,7 @@ impl SupervisedNode {
                 directory_watch: FileWatch::for_lab_home(),
                 profile_watch: FileWatch::new(Duration::ZERO, REREAD_INTERVAL),
             },
-            locks,
+            lock,
         )))
     }
 

@@ -271,12 +271,6 @@ declare! {
     }
 }
 
-/// `LEDGER`: the newest ledger format version that a master can read. Release 0.1 has version 1, and omits the field.
-///
-/// Version 2 adds `AHEAD` in ACQUIRE and `BACK` in TICK. Version 1 ignores them, so they are written only once all
-/// members support version 2. Version 3 adds apps, and version 4 further app settings.
-pub const LEDGER_VERSION: u64 = 4;
-
 declare! {
     /// The handshake in which two members prove to each other that they know the group key. Each end sends a random
     /// challenge and gets an HMAC-SHA-256 back. It is repeated on every connection.
@@ -305,8 +299,6 @@ declare! {
             run: String = "RUN" as Hex<32>,
             /// `CHALLENGE`: a nonce of 32 hexadecimal digits.
             challenge: String = "CHALLENGE" as Hex<32>,
-            /// `LEDGER` of the sender: see [`LEDGER_VERSION`].
-            ledger: u64 = "LEDGER" as LedgerVersion,
         } = "CHALLENGE",
         /// `HELLO` / `OK` with `CHALLENGE` and `PROOF`: the answer to `Challenge`. The receiver checks the proof and
         /// sends `Response`.
@@ -323,8 +315,6 @@ declare! {
             challenge: String = "CHALLENGE" as Hex<32>,
             /// `PROOF`: 64 hexadecimal digits.
             proof: String = "PROOF" as Hex<64>,
-            /// `LEDGER` of the sender: see [`LEDGER_VERSION`].
-            ledger: u64 = "LEDGER" as LedgerVersion,
             /// `REFUSES`: why the sender does not trust the receiver although both have the key. Left out if the sender
             /// trusts it.
             refuses: Option<Refuses> = "REFUSES",
@@ -564,8 +554,6 @@ declare! {
         /// `STATE_ID`: a UUID generated with the master's data directory. A master that rejoins with the same state id
         /// keeps its member number. With a different one, it has lost its state and gets a new number.
         pub state_id: GroupId = "STATE_ID" as StateId,
-        /// `LEDGER`: the version of entries that the master can read, see [`LEDGER_VERSION`].
-        pub ledger: u64 = "LEDGER" as LedgerVersion,
     }
 }
 

@@ -100,7 +100,7 @@ declare! {
             /// `TTL_MS`.
             ttl: Duration = "TTL_MS",
             /// `AHEAD`: an offset that is added to this entry's index to give the client's fencing token. Only used if
-            /// this entry grants the lease. Left out if 0. Version 0.1 neither writes nor reads it.
+            /// this entry grants the lease. Left out if 0.
             ahead: u64 = "AHEAD" as Sparse,
         } = "ACQUIRE",
         /// `RELEASE`: frees the lease, if it is still held under the grant that `FENCE` identifies.
@@ -129,7 +129,6 @@ declare! {
             /// `TICK`: the number of the scheduled run that is claimed.
             tick: u64 = "TICK",
             /// `BACK`: claim the tick even if a later one was claimed by a client with a wrong clock. Omitted if false.
-            /// Version 0.1 neither writes nor reads it.
             back: bool = "BACK" as Sparse,
         } = "TICK",
         /// `ADOPT`: assigns new home masters to workers whose master has disappeared, and increments each worker's

@@ -285,8 +285,8 @@ declare! {
         /// `ATTEMPT` that printed the output.
         pub attempt: u32 = "ATTEMPT",
         /// `AT`: how many bytes this attempt had printed before, on both streams together. A gap between two messages
-        /// means that output was lost. If a message begins before the end of the last one, it repeats output. `None` if
-        /// the worker has version 0.1, which does not send `AT`.
+        /// means that output was lost. If a message begins before the end of the last one, it repeats output. `None` for
+        /// a notice that is not part of the output.
         pub at: Option<u64> = "AT",
         /// `STREAM`: standard output or standard error.
         pub stream: Stream = "STREAM",
@@ -329,8 +329,7 @@ declare! {
 
 declare! {
     /// `{"TASK":"RESULT","EVENT":"PROGRESS",...}`: a worker tells its master what the command of a job has printed so
-    /// far. That output becomes the result if the job is cancelled or buried. The message gets no reply, and older
-    /// masters ignore it.
+    /// far. That output becomes the result if the job is cancelled or buried. The message gets no reply.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct AttemptProgress {
         /// The attempt that the progress is about.

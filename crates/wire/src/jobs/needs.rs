@@ -125,8 +125,7 @@ declare! {
         pub gpu_memory: Option<u64> = "GPU_MEMORY" as InRange<1, MAX_MEMORY>,
     }
 
-    /// A worker's resources other than slots, and its lending policy. Only workers that support the job options added
-    /// after version 0.1 report them.
+    /// A worker's resources other than slots, and its lending policy. A worker that reports none gets only plain jobs.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct WorkerResources {
         /// `MEMORY` in bytes.
@@ -140,18 +139,12 @@ declare! {
         /// `LEND_SLOTS`: the maximum number of slots that all masters outside the worker's lab may use together.
         /// Default: all slots.
         pub lend_slots: Option<u32> = "LEND_SLOTS",
-        /// `ONLY_LIMITED`: the worker does accept guests, up to `LEND_SLOTS`. It sets `NOT_LENT` only so that older
-        /// masters, which would ignore that limit, send none.
-        pub is_only_limited: bool = "ONLY_LIMITED" as Sparse,
         /// `TRUSTED_CIRCLES`: the circles whose members get the access that the worker's owner has granted to invited
         /// neighbours.
         pub trusted_circles: Vec<String> = "TRUSTED_CIRCLES" as Sparse,
         /// `OWNERS`: set if the worker is a desktop. Its lending policy then applies to the jobs of everyone except
         /// these users.
         pub owners: Option<Vec<String>> = "OWNERS",
-        /// `OWNER_SLOTS`: the real slot count of a desktop that currently accepts only its owners' jobs. It reports 0
-        /// `SLOTS`, so that older masters send it nothing.
-        pub owner_slots: Option<u32> = "OWNER_SLOTS" as InRange<0, { MAX_SLOTS as u64 }>,
         /// `FREE_CORES`: the number of cores that the owner's programs leave free for sandboxed guests. Omitted if all
         /// are free.
         pub free_cores: Option<u32> = "FREE_CORES",
@@ -356,7 +349,7 @@ impl Needs {
         self.0.as_ref().map_or(&[], |fields| fields.named.all())
     }
 
-    /// Whether any worker can run the job, including older and third-party ones.
+    /// Whether any worker can run the job, including third-party ones.
     #[doc(hidden)]
     #[inline]
     pub fn is_plain(&self) -> bool {

@@ -103,8 +103,7 @@ declare! {
         /// `CHANGES`: with `DRY_RUN`, one line for each setting that would change. Environment variables are named, but
         /// their values are not shown.
         pub changes: Vec<String> = "CHANGES" as PagedList,
-        /// `NEWER`: true if the request reached the leader with a setting that older masters ignore. Clients check this
-        /// in a dry run, to detect an older master that would drop the setting.
+        /// `NEWER`: always true. Programs check it to see that all settings have reached the leader.
         pub newer: bool = "NEWER" as Sparse,
     }
 
@@ -181,7 +180,7 @@ declare! {
         /// `FAILURES`: the number of consecutive failures.
         pub failures: u32 = "FAILURES" as Sparse,
         /// `TOLD`, only in workers' reports: how many of the `RESTARTS` have already been reported to a leader, so that
-        /// a new leader does not treat them as new. Older workers omit it.
+        /// a new leader does not treat them as new.
         pub told: Option<u32> = "TOLD",
         /// `REASON` why the instance is not running, or why it last failed.
         pub reason: Option<String> = "REASON" as MessageText<200>,
@@ -231,7 +230,7 @@ declare! {
         /// `SEQ`: the line's sequence number within the worker's session.
         pub seq: u64 = "SEQ",
         /// `NTH`: the line's number within this instance and session, starting at 1. A gap means that lines were
-        /// dropped. Older versions omit it.
+        /// dropped.
         pub nth: u64 = "NTH" as Sparse,
         /// `TEXT` of the line.
         pub text: String = "TEXT",
@@ -250,7 +249,7 @@ declare! {
         /// `FOLLOWS`: the `SESSION` numbers of this worker's earlier processes, which have exited. The leader transfers
         /// their instances to this session.
         pub follows: Vec<u64> = "FOLLOWS" as Sparse,
-        /// `MACHINE`: a number that the workers of one machine share. Older workers leave it out.
+        /// `MACHINE`: a number that the workers of one machine share.
         pub machine: Option<u64> = "MACHINE",
         /// `SLOTS` of the worker.
         pub slots: u32 = "SLOTS" as Sparse,
@@ -344,8 +343,7 @@ declare! {
         pub input: Option<String> = "INPUT",
         /// `OPEN`: the app was declared through an unauthenticated master, so anyone may have declared it.
         pub open: bool = "OPEN",
-        /// `ENV`: the environment variables. They may be secret, so they are serialised last: older masters show the
-        /// beginning of each ledger record to read-only users.
+        /// `ENV`: the environment variables, which may be secret.
         pub env: Environment = "ENV",
     }
 
@@ -440,46 +438,11 @@ impl fmt::Debug for Environment {
     }
 }
 
-impl Declaration {
-    /// Whether the declaration has a setting that older masters would ignore.
-    #[doc(hidden)]
-    pub fn has_newer_option(&self) -> bool {
-        destructure! {
-            let Declaration { keep_running, port, stop_within, slots, memory, needs, input } = self;
-            ignore name, copies, command, dir, health, start_within, lease, env, dry_run, open
-        }
-        let numbers = [port.map(u64::from), slots.map(u64::from), *memory];
-        *keep_running == Some(true)
-            || numbers.into_iter().flatten().any(|number| number > 0)
-            || stop_within.is_some()
-            || input.as_ref().is_some_and(|set| !set.is_empty())
-            || needs.as_ref().is_some_and(|names| !names.is_empty())
-    }
-}
-
 impl Spec {
     /// The resources that an instance takes on its worker, if any. Unlike a job, an instance may take zero slots.
     #[doc(hidden)]
     pub fn instance_needs(&self) -> Option<Needs> {
         (self.slots > 0 || self.needs.is_large()).then(|| self.needs.clone().with_slots(self.slots))
-    }
-
-    /// The command-line option of the first setting that older masters and workers would ignore, if any.
-    #[doc(hidden)]
-    pub fn newer_option(&self) -> Option<&'static str> {
-        destructure! {
-            let Spec { keep_running, port, input, stop_within } = self;
-            // `instance_needs` covers `slots` and `needs`.
-            ignore command, dir, health, start_within, lease, slots, needs, open, env
-        }
-        let options = [
-            ("--keep-running", *keep_running),
-            ("--port", port.is_some()),
-            ("--input", input.is_some()),
-            ("--stop-within", stop_within.is_some()),
-            ("--slots, --memory or --needs", self.instance_needs().is_some()),
-        ];
-        options.into_iter().find_map(|(option, is_set)| is_set.then_some(option))
     }
 }
 

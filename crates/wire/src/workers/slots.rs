@@ -236,8 +236,7 @@ declare! {
             /// The assignment, with the same fields as `JOB`.
             order: JobOrder = "" as Flat,
         } = "RUN",
-        /// The borrower adds an attempt to a series, or recalls a successor. Sent only if the lender announced support for
-        /// `SERIES` in its `HELLO`.
+        /// The borrower adds an attempt to a series, or recalls a successor.
         Series {
             /// `WORKER_UUID`.
             worker: ServerId = "WORKER_UUID",
@@ -259,8 +258,7 @@ declare! {
         } = "STOP",
         /// The borrower acknowledges that it has received a job's output.
         Taken(taken: OutputTaken) = "TAKEN",
-        /// The borrower raises the time or memory limit of a running attempt. Sent only if the lender announced support
-        /// for `RAISE` in its `HELLO`.
+        /// The borrower raises the time or memory limit of a running attempt.
         Raise(limits: crate::schedule::AttemptLimits) = "RAISE",
         /// The lender offers slots. This message also serves as its keepalive.
         Offer {
@@ -311,16 +309,6 @@ declare! {
         pub side: LoanSide = "SIDE",
         /// `OPEN`: whether the sender accepts jobs from other machines without authentication.
         pub open: bool = "OPEN" as Sparse,
-        /// `PROGRESS`: whether the sender understands `PROGRESS` messages.
-        pub accepts_progress: bool = "PROGRESS" as Sparse,
-        /// `STARVED`: whether the sender wants to know which of its jobs get almost no CPU.
-        pub accepts_starved: bool = "STARVED" as Sparse,
-        /// `RAISE`: whether the sender understands `RAISE` messages.
-        pub accepts_raise: bool = "RAISE" as Sparse,
-        /// `NEEDS`: whether the sender understands the `NEEDS` fields of `SLOTS` messages.
-        pub accepts_needs: bool = "NEEDS" as Sparse,
-        /// `SERIES`: whether the sender supports jobs that are sent ahead.
-        pub accepts_series: bool = "SERIES" as Sparse,
         /// `QUIET`: the sender needs no frequent keepalives from this neighbour while no slot is in use.
         pub is_quiet: bool = "QUIET" as Sparse,
         /// `FILES`: a transfer token, sent only by a lender that relays jobs' files. If the borrower opened this

@@ -17,7 +17,7 @@ struct DispatchBench {
 }
 
 impl DispatchBench {
-    /// Creates a master with one worker. `has` is the worker's reported resources, or null for an older worker.
+    /// Creates a master with one worker. `has` is the worker's reported resources, or null if it reports none.
     fn new(slots: u32, has: &Value) -> DispatchBench {
         let queue = QueueConfig {
             durability: Durability::Memory,

@@ -96,7 +96,6 @@ fn all_crashes_of_a_loop_are_counted_and_few_are_reported() {
 
 #[test]
 fn a_new_leader_reports_only_the_crashes_that_no_leader_has_seen() {
-    // The second case simulates a worker of an older version.
     for (first, counted) in [(r#""RESTARTS":3,"TOLD":2"#, 1), (r#""RESTARTS":3"#, 0)] {
         let mut member = IncidentHarness::new(None);
         let fence = member.instance('a', "7/a");

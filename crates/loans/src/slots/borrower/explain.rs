@@ -26,12 +26,7 @@ impl SlotLoans {
             let name = &lender.partner.name;
             let refusal =
                 session.refusal.as_ref().and_then(|sentence| find_applicable(&session.refusals, sentence, ready_queue));
-            if !ready_queue.needs.is_plain() && !lender.partner.accepts_needs {
-                clauses.push((
-                    Cause::TooOld,
-                    format!("{name} runs a release that is too old for the options of this job"),
-                ));
-            } else if !self.may_run_at(&lender.partner.id, ready_queue) {
+            if !self.may_run_at(&lender.partner.id, ready_queue) {
                 clauses.push((
                     Cause::Other,
                     format!("the neighbour {name} is not allowed to run jobs of `{}`", ready_queue.method),

@@ -357,8 +357,7 @@ impl SlotLoans {
     /// Whether jobs of this ready queue may run on this lender's slots.
     pub fn may_run_at(&self, id: &ServerId, ready_queue: &ReadyQueueInfo) -> bool {
         let allows = |LenderState { partner, .. }: &LenderState| {
-            let is_new_enough = ready_queue.needs.is_plain() || partner.accepts_needs;
-            is_new_enough && partner.grant.as_ref().is_none_or(|grant| grant.may_borrow_for(&ready_queue.method))
+            partner.grant.as_ref().is_none_or(|grant| grant.may_borrow_for(&ready_queue.method))
         };
         let lender = self.borrowing.lenders.get(id);
         !ready_queue.is_local && lender.is_some_and(|lender| !lender.is_out_of_bounds(ready_queue) && allows(lender))
@@ -613,12 +612,10 @@ impl SlotLoans {
         }
     }
 
-    /// Sends an attempt's raised limits to its lender. Returns false if it has no lender, or the lender is disconnected
-    /// or too old.
+    /// Sends an attempt's raised limits to its lender. Returns false if it has no lender, or the lender is disconnected.
     pub fn raise_limits(&mut self, limits: &mutirao_wire::schedule::AttemptLimits, now: Time) -> bool {
         let borrowed = self.borrowing.running.get(&limits.attempt);
-        let lender =
-            borrowed.and_then(|it| self.borrowing.lenders.get(&it.lender)).filter(|it| it.partner.accepts_raise);
+        let lender = borrowed.and_then(|it| self.borrowing.lenders.get(&it.lender));
         let Some(session) = lender.and_then(|lender| lender.session.as_ref()) else { return false };
         self.links.send(session.link, SlotMessage::Raise(limits.clone()), now);
         true

@@ -41,9 +41,6 @@ impl SlotLoans {
     pub fn software_mismatches(&self, ready_queue: &ReadyQueueInfo) -> Vec<String> {
         let why = |LenderState { partner, session, .. }: &LenderState| {
             let session = session.as_ref()?;
-            if !partner.accepts_needs {
-                return Some(format!("has {TOO_OLD}"));
-            }
             if !session.refusals.is_empty() {
                 let refusal = session.refusals.iter().find(|refusal| refusal.needs == ready_queue.needs)?;
                 return Some(format!("has {}", refusal.has.as_ref()?));

@@ -13,7 +13,7 @@ use crate::slots::{ReadyQueueInfo, SlotLoans, SlotNotice};
 impl SlotLoans {
     /// Whether jobs of this ready queue may be sent ahead to a lender's worker.
     pub fn takes_successors(&self, lender: &ServerId, worker: &ServerId, ready_queue: &ReadyQueueInfo) -> bool {
-        let known = self.borrowing.lenders.get(lender).filter(|it| it.partner.accepts_series);
+        let known = self.borrowing.lenders.get(lender);
         known.and_then(|it| it.session.as_ref()).is_some_and(|session| session.listed.is_none())
             && self.may_run_at(lender, ready_queue)
             && !self.borrowing.released.contains_key(worker)
@@ -22,7 +22,7 @@ impl SlotLoans {
     /// Asks an attempt's lender to add it to a series, or to return it. Returns whether that was sent.
     pub fn send_series_step(&mut self, attempt: &Attempt, step: SeriesStep, series: u64, now: Time) -> bool {
         let Some(borrowed) = self.borrowing.running.get(attempt).filter(|it| it.unsent.is_none()) else { return false };
-        let lender = self.borrowing.lenders.get(&borrowed.lender).filter(|it| it.partner.accepts_series);
+        let lender = self.borrowing.lenders.get(&borrowed.lender);
         let Some(session) = lender.and_then(|lender| lender.session.as_ref()) else { return false };
         let message = SlotMessage::Series { worker: borrowed.worker.clone(), attempt: attempt.clone(), series, step };
         self.links.send(session.link, message, now);

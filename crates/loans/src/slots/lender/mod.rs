@@ -540,8 +540,7 @@ impl SlotLoans {
             return is_usage_report(progress);
         };
         guest.record_usage(&progress.result);
-        let takes_starved = self.lending.borrowers[&guest.borrower].partner.accepts_starved;
-        if is_usage_report(progress) && !(takes_starved && is_starvation_report(progress)) {
+        if is_usage_report(progress) && !is_starvation_report(progress) {
             return true;
         }
         let waits = is_fetching(progress) == Some(true);
@@ -550,7 +549,7 @@ impl SlotLoans {
         {
             self.loan_table.set_counted(LoanSide::Lender, &guest.borrower, guest.needs.slots(), !waits, now);
         }
-        let borrower = self.lending.borrowers.get(&guest.borrower).filter(|it| it.partner.accepts_progress);
+        let borrower = self.lending.borrowers.get(&guest.borrower);
         if let Some(link) = borrower.and_then(|borrower| borrower.link) {
             self.links.send(link, SlotMessage::Progress(progress.clone()), now);
         }

@@ -111,8 +111,7 @@ impl SlotLoans {
     }
 
     pub(super) fn send_slot_report(&mut self, id: &ServerId, attempt: Attempt, report: SlotReport, now: Time) {
-        if let Some(link) = self.lending.borrowers.get(id).filter(|it| it.partner.accepts_series).and_then(|it| it.link)
-        {
+        if let Some(link) = self.lending.borrowers.get(id).and_then(|it| it.link) {
             self.links.send(link, SlotMessage::Progress(report.about(attempt)), now);
         }
     }

@@ -112,7 +112,7 @@ fn refusal(
     } else if any_capable(&|spare| spare.admits(circle, service)) {
         "has no worker that lends enough slots (--lend-slots)".to_owned()
     } else if is_open_to_circles(service) {
-        "has no worker that can confine the jobs of a circle (that needs a recent release on Linux, or \
+        "has no worker that can confine the jobs of a circle (that needs Linux with Landlock, or \
          --lend-unconfined with --trust-circle)"
             .to_owned()
     } else {

@@ -133,12 +133,7 @@ pub(super) fn hello(master: usize) -> SlotHello {
         port,
         timeout: TIMEOUT,
         open: false,
-        accepts_progress: true,
         is_quiet: false,
-        accepts_starved: true,
-        accepts_raise: true,
-        accepts_series: true,
-        accepts_needs: true,
         files: None,
     }
 }

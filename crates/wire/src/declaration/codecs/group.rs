@@ -119,13 +119,6 @@ codec! {
         read(parts, key) { parts.text(key, "a uuid, 8 to 64 characters of 0-9, a-f and `-`", GroupId::new) }
     }
 
-    /// `LEDGER`, the ledger format version: see [`crate::LEDGER_VERSION`]. The field is omitted for version 1 (release
-    /// 0.1).
-    LedgerVersion for u64 {
-        read(parts, key) { Ok(parts.maybe_number(key, 1..=MAX_TERM)?.unwrap_or(1)) }
-        write(version, key, object) { if *version > 1 { object.number(key, *version) } else { object } }
-    }
-
     /// Exactly `DIGITS` hexadecimal digits. Only lower case is valid, so that each value has one spelling.
     Hex<DIGITS: usize> for String {
         read(parts, key) {
@@ -278,7 +271,7 @@ codec! {
     }
 
     /// The new `VALUE` of the setting in `NAME`. JSON null unsets the setting. A string with a unit, such as `"1.5s"`,
-    /// is converted to a number when it is read, because older members understand only numbers.
+    /// is converted to a number when it is read, so that the ledger holds only numbers.
     NewValue for Option<Json> {
         schema(Schema::Variants(&[
             field("Show", Schema::Flat(&[field("NAME", Schema::Optional(&SettingName::SCHEMA), "Only this one.")]), ""),

@@ -162,12 +162,10 @@ fn proof() -> impl Strategy<Value = Proof> {
             server_id,
             run,
             challenge,
-            ledger: raft_id.0 % 3 + 1,
         }),
         (challenge(), "[0-9a-f]{64}", refuses).prop_map(
             |((group_id, raft_id, server_id, run, challenge), proof, refuses)| {
-                let ledger = raft_id.0 % 3 + 1;
-                Proof::Counter { group_id, raft_id, server_id, run, challenge, proof, refuses, ledger }
+                Proof::Counter { group_id, raft_id, server_id, run, challenge, proof, refuses }
             }
         ),
         "[0-9a-f]{64}".prop_map(|proof| Proof::Response { proof }),
@@ -221,7 +219,7 @@ fn ledger_answer() -> impl Strategy<Value = LedgerAnswer> {
 fn members_action() -> impl Strategy<Value = MembersAction> {
     let admit =
         (server_id(), name(), address(), name(), group_id()).prop_map(|(server_id, name, address, group, state_id)| {
-            MembersAction::Admit(Box::new(Admit { server_id, name, address, group, state_id, ledger: 2 }))
+            MembersAction::Admit(Box::new(Admit { server_id, name, address, group, state_id }))
         });
     prop_oneof![
         admit,
@@ -508,7 +506,7 @@ fn the_proof_of_the_key_is_four_lines() {
     let server_id = server("A");
     let r = "c".repeat(32);
     let s = "d".repeat(32);
-    let challenge = Proof::Challenge { group_id, raft_id, server_id, run: r.clone(), challenge: a.clone(), ledger: 2 };
+    let challenge = Proof::Challenge { group_id, raft_id, server_id, run: r.clone(), challenge: a.clone() };
     let group_id = group();
     let raft_id = RaftId(2);
     let server_id = server("B");
@@ -520,17 +518,11 @@ fn the_proof_of_the_key_is_four_lines() {
         challenge: b.clone(),
         proof: hmac.clone(),
         refuses,
-        ledger: 1,
     };
     let counter = refuses(None);
     let gone = refuses(Some(Refuses::Gone));
     for (proof, line) in [
-        (
-            challenge,
-            format!(
-                r#"{{"TASK":"HELLO","SERVER_ID":"A",<GROUP>,"RAFT_ID":1,"RUN":"{r}","CHALLENGE":"{a}","LEDGER":2}}"#
-            ),
-        ),
+        (challenge, format!(r#"{{"TASK":"HELLO","SERVER_ID":"A",<GROUP>,"RAFT_ID":1,"RUN":"{r}","CHALLENGE":"{a}"}}"#)),
         (
             counter,
             format!(
@@ -559,9 +551,8 @@ fn membership_changes_have_the_expected_lines() {
         address: beta().address,
         group: "default".to_owned(),
         state_id: group(),
-        ledger: 2,
     };
-    let state = format!(r#""STATE_ID":"{}","LEDGER":2"#, group());
+    let state = format!(r#""STATE_ID":"{}""#, group());
     for (action, rest) in [
         (
             MembersAction::Admit(Box::new(admit)),
