@@ -2,8 +2,7 @@
 //! clap.
 //!
 //! As in GNU parallel, options end where the command starts, and the command extends to the first input list. However,
-//! earlier releases accepted options on either side of a single-argument command. Such command lines keep their
-//! meaning, with a warning if they are ambiguous.
+//! options are also accepted on either side of a single-argument command, with a warning if that is ambiguous.
 
 use std::ffi::{OsStr, OsString};
 
@@ -14,8 +13,8 @@ use mutirao_os::PROGRAM;
 use super::parallel;
 use crate::cli::submit::project::{DIRECTORY_TIP, is_directory};
 
-/// The options that earlier releases passed on if they came after the command, as in `julia --project`.
-const NEWER_OPTIONS: [&str; 3] = ["project", "neighbours", "discard"];
+/// The options that are passed on if they come after the command, as in `julia --project`.
+const PASSED_ON_OPTIONS: [&str; 3] = ["project", "neighbours", "discard"];
 
 /// The arguments after `each`.
 #[derive(Default)]
@@ -33,10 +32,10 @@ impl EachArgv {
     /// other errors are left to clap.
     pub(crate) fn split(mut rest: &[OsString], each: &Command) -> Result<EachArgv, String> {
         let all = Vec::from_iter(each.get_arguments());
-        let is_older = |arg: &&Arg| {
-            arg.get_help_heading() != Some(parallel::HEADING) && !NEWER_OPTIONS.contains(&arg.get_id().as_str())
+        let is_own = |arg: &&Arg| {
+            arg.get_help_heading() != Some(parallel::HEADING) && !PASSED_ON_OPTIONS.contains(&arg.get_id().as_str())
         };
-        let own = Vec::from_iter(each.get_arguments().filter(is_older));
+        let own = Vec::from_iter(each.get_arguments().filter(is_own));
         let mut words = EachArgv::default();
         rest = words.take_options(rest, &all)?;
         if words.options.last().is_some_and(|it| it == "--project") && rest.first().is_some_and(is_directory) {

@@ -67,8 +67,7 @@ impl SubmitFileArgs {
             let name = name_in_job(path);
             // List the outputs whose parent directory the worker must not create in advance, because a `mkdir out` in
             // the command or its script would then fail. That is a risk if the command names the directory. It is also
-            // one if the user created the local directory by hand, as earlier releases required, since scripts written
-            // for those releases may call `mkdir`.
+            // one if the user created the local directory by hand, since such a script may call `mkdir` too.
             let is_expected = || named.contains(&name) || path.parent().is_some_and(|dir| saved.has_created(dir));
             if name.depth() > 1 && (named.iter().any(|dir| name.is_below(dir)) || !is_expected()) {
                 without_directories.push(escape(&name));

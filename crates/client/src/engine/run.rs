@@ -266,8 +266,8 @@ impl BatchRun {
     pub(super) fn mark_open(&mut self) -> Result<(), Error> {
         let BatchPlan { batches, record, mode, total, show, .. } = &self.plan;
         let mut values = Client::from_connection(self.master.duplicate());
-        // Older releases marked a batch as open without a run id in the key. When resuming such a run, reuse that key,
-        // so that closing the batch removes the old mark.
+        // A stored mark may have no run id in its key. When resuming such a run, reuse that key, so that closing the
+        // batch removes the mark.
         let has_plain_mark = |batch| {
             let mark = values.entry(&format!("{OPEN_PREFIX}{batch}"));
             mark.ok().flatten().is_some_and(|mark| mark.key.matches(':').count() == 1)

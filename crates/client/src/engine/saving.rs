@@ -84,7 +84,7 @@ pub fn save_named(outputs: &JobOutputs, paths: &[PathBuf], saved: &SavedOutputs)
             }
             Some((name, _)) => save_directory(outputs, name, path, saved),
             // The path is not among the outputs because it is an input that the job left unchanged, as the worker has
-            // checked. Older workers make no such check, and send no summary.
+            // checked. A result without a summary does not vouch for that.
             None if OutputsSummary::from_result(&outputs.result).is_some()
                 && TreePath::from_path(path).is_some()
                 && path.exists() =>

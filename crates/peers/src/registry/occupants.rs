@@ -8,8 +8,8 @@
 //!
 //! An operator-configured address has no occupant until a master has answered there.
 //!
-//! A cluster is known by the ids of its masters and groups, and has no id of its own. Older versions already send these
-//! ids, and two clusters that are merged on purpose need not agree on a new one.
+//! A cluster is known by the ids of its masters and groups, and has no id of its own. So two
+//! clusters that are merged on purpose need not agree on a new one.
 
 use mutirao_state_machine::masters::{ExpectedMaster, PeerContact, Responder};
 use mutirao_state_machine::{LinkId, LogLevel, StateMachine};

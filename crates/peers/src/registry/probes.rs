@@ -13,8 +13,8 @@
 //! proves that the peer has skipped it, however slow the network is. `LOAD` gets its own connection, so a program that
 //! hangs or disconnects on it stays ALIVE. Programs that use the course's protocol generations are never sent `LOAD`.
 //!
-//! Only these probes decide what a peer implements, because any program can copy the form of a native heartbeat, and
-//! earlier releases carry no mark of their own. A peer that closes the connection three times also counts as
+//! Only these probes decide what a peer implements, because any program can copy the form of a native heartbeat.
+//! A peer that closes the connection three times also counts as
 //! third-party. A time limit would mistake a slow native master for one, and founding a group without it would give two
 //! groups.
 

@@ -1,8 +1,8 @@
 //! Keeps *displaced* results: successful jobs that `--update` has removed from their batch. A later update can restore
 //! them instead of running them again.
 //!
-//! A displaced job keeps its id and its files. Its `BATCH` moves to `DISPLACED_FROM`, so counts, listings, dependents
-//! and earlier releases see a job without a batch. Displaced jobs are evicted first when space is needed.
+//! A displaced job keeps its id and its files. Its `BATCH` moves to `DISPLACED_FROM`, so counts, listings and
+//! dependents see a job without a batch. Displaced jobs are evicted first when space is needed.
 
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::command::CommandSummary;

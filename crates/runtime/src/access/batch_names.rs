@@ -5,7 +5,7 @@
 //!
 //! An *open-batch mark* is a shared value that says that a batch's jobs are still being submitted.
 //!
-//! Names are translated here, so that the rules also hold for HTTP and earlier clients. The first person keeps the
+//! Names are translated here, so that the rules also hold for HTTP and third-party clients. The first person keeps the
 //! plain name, so nothing changes for a name that only one person uses.
 
 use std::time::Duration;

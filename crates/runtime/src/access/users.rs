@@ -9,7 +9,7 @@
 //!
 //! An *open-batch mark* is a shared value that says that a batch's jobs are still being submitted.
 //!
-//! The sandbox is a method, not a flag or a need, because no retry changes a method, every release carries it through
+//! The sandbox is a method, not a flag or a need, because no retry changes a method, it is carried through
 //! logs, replicas and loans, and a worker that does not know it refuses it. Setups and resident processes are also kept
 //! apart by method and user.
 

@@ -138,8 +138,7 @@ codec! {
         write(after, key, object) {
             use crate::declaration::declare::{Codec, PlainCodec, Sparse};
             let Some(after) = after else { return object };
-            // `AFTER` also lists the names in `AFTER_ANY`, so that an earlier release that loads the stored job still
-            // waits for them.
+            // `AFTER` also lists the names in `AFTER_ANY`, because that is the stored form.
             let object = object.texts(key, after.names.iter().map(ServiceName::as_str));
             let object = <Sparse as Codec<Vec<ServiceName>>>::write(&after.any, "AFTER_ANY", object);
             let object = object.maybe("AFTER_SEEN", after.seen.as_ref().map(ServiceName::as_str));

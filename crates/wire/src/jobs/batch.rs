@@ -184,8 +184,7 @@ declare! {
             moves: Vec<NewPosition> = "MOVE" as Sparse,
             /// `FORGET_EXPIRED`: the jobs that have expired no longer count as missing.
             forgets_expired: bool = "FORGET_EXPIRED" as Sparse,
-            /// Whether to keep removed jobs, and whether to restore or delete those kept earlier. Older releases ignore
-            /// these fields.
+            /// Whether to keep removed jobs, and whether to restore or delete those kept earlier.
             undo: UndoOptions = "" as Flat,
             /// `RESCHEDULE`: new scheduling options for some jobs.
             reschedule: Option<super::schedule::Reschedule> = "RESCHEDULE",

@@ -15,7 +15,7 @@ use crate::{Address, EventKind, JobStatus, LoanId, ServerId, ServiceName};
 pub const HISTORY_PAGE: u32 = 1000;
 
 /// The `ABOUT` prefix for filtering by owner: `owner:NAME` finds that user's jobs, and `owner:NAME:ABOUT` narrows them
-/// further. An older master finds none.
+/// further.
 #[doc(hidden)]
 pub const ABOUT_OWNER: &str = "owner:";
 

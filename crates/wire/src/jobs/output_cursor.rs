@@ -1,7 +1,5 @@
 //! The extra keys of `RESULT` with which a client asks the master to retain the job output that it has not received
 //! yet.
-//!
-//! Masters of earlier releases ignore these keys.
 
 use crate::declaration::codecs::IdString;
 use crate::declaration::declare::{FieldValue, Sparse, declare};

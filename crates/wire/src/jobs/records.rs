@@ -61,7 +61,7 @@ declare! {
         pub key: Option<String> = "KEY",
         /// `PRIORITY`.
         pub priority: u32 = "PRIORITY",
-        /// `TIMEOUT_MS`: the time limit of one attempt. Older masters leave it out.
+        /// `TIMEOUT_MS`: the time limit of one attempt.
         pub timeout: Option<Duration> = "TIMEOUT_MS",
         /// The job's options.
         pub options: JobOptions = "" as Flat,
@@ -125,12 +125,11 @@ declare! {
         /// `CAUSE`: the code for `HELD`. Earlier releases leave it out.
         #[doc(hidden)]
         pub sent_cause: Option<Cause> = "CAUSE",
-        /// `COMPLETE`: this master has all jobs of the batch and their outputs, and all have finished. Older masters
-        /// omit it.
+        /// `COMPLETE`: this master has all jobs of the batch and their outputs, and all have finished.
         pub is_complete: Option<bool> = "COMPLETE",
-        /// `OUTDATED`: a direct or indirect dependency has changed since the batch's jobs ran. Older masters omit it.
+        /// `OUTDATED`: a direct or indirect dependency has changed since the batch's jobs ran.
         pub is_outdated: Option<bool> = "OUTDATED",
-        /// `OWNERS`: at most 16 users who own the batch. Earlier releases omit it.
+        /// `OWNERS`: at most 16 users who own the batch.
         pub owners: Vec<String> = "OWNERS" as Sparse,
         /// `CONTRIBUTORS`: at most 16 other users who have deliberately added jobs to the batch.
         #[doc(hidden)]

@@ -1,6 +1,4 @@
 //! The RETRY task, which requeues a finished job with different limits or inputs.
-//!
-//! RETRY is separate from KICK, because earlier releases would ignore its fields in a KICK and run the job unchanged.
 
 use std::time::Duration;
 

@@ -91,7 +91,7 @@ pub struct NeighbourOrigin {
 /// not an object with members, or if the record does not fit.
 ///
 /// The client trusts a result only if this record contains the job's `key`. Neighbours never see that key, so they
-/// cannot forge the record, even through a master that is too old to write it.
+/// cannot forge the record.
 pub fn with_origin(result: &Json, key: &str, producer: Option<&NeighbourOrigin>) -> Option<Json> {
     // A neighbour could hide the record behind one of its own, or leave no room for it by padding the text.
     let mut normalised = None;

@@ -22,8 +22,7 @@ declare! {
         pub services: Vec<ServiceStats> = "SERVICES" as AtMost<{ usize::MAX }>,
     }
 
-    /// A `STATS` request for the workers on which jobs are failing. Older masters ignore `FAILING`, and send the normal
-    /// answer.
+    /// A `STATS` request for the workers on which jobs are failing.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct FailingQuery {
         /// `FAILING`: true asks for the workers on which jobs fail. False asks for the usual answer.

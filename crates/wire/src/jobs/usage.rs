@@ -1,8 +1,7 @@
 //! The CPU time and memory that a command has used, and how they are encoded in its JSON result.
 //!
 //! A worker adds the usage to the command's result as its last member, so that it is stored, replicated and relayed
-//! with the result, even by older masters. The job's master removes it from the result and shows it in the job's
-//! record.
+//! with the result. The job's master removes it from the result and shows it in the job's record.
 
 use std::time::Duration;
 
@@ -41,8 +40,8 @@ impl ResourceUsage {
     }
 }
 
-/// The prefix of a `PROGRESS` result that says how many cores a command could keep busy. Earlier releases recognise
-/// `MEASURED` from the usage reports of guests, so they do not mistake this report for job output.
+/// The prefix of a `PROGRESS` result that says how many cores a command could keep busy. Like the usage reports of
+/// guests, it begins with `MEASURED`, so it is not mistaken for job output.
 const BUSY_CORES_PREFIX: &str = r#"{"MEASURED":true,"CORES":"#;
 
 /// Builds the message with which a worker reports that a command could keep `cores` cores busy, far more than its

@@ -20,8 +20,7 @@ pub const AT_HOST: &str = "; it is at ";
 pub const HAS_PREFIX: &str = "; it has ";
 
 declare! {
-    /// A `LOANS` request for the neighbours and their guest jobs. An older master ignores these fields, and lists its
-    /// loans.
+    /// A `LOANS` request for the neighbours and their guest jobs.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct GuestsQuery {
         /// `GUESTS`: true asks for the neighbours, and for their jobs on the workers of this master. False asks for the
@@ -176,7 +175,7 @@ pub fn usage_report(attempt: Attempt, usage: ResourceUsage) -> AttemptProgress {
 }
 
 /// The `RESULT` of a report that a guest is starved of CPU time. It has the same prefix as a resource usage report, so
-/// that lenders of earlier releases do not forward it as the job's output.
+/// that it is not mistaken for the job's output.
 const STARVED: &str = r#"{"MEASURED":true,"STARVED":true}"#;
 
 /// Builds the message with which a worker reports that a guest is starved of CPU time.

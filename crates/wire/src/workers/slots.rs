@@ -57,7 +57,7 @@ pub const GUEST_METHOD: &str = "guest";
 pub const CIRCLE_METHOD: &str = "circle";
 
 /// The method of the `shell` service for the command of a user whose token demands the sandbox. The master stores the
-/// job with this method, so the demand survives retries, restarts, replicas and loans, also through earlier releases.
+/// job with this method, so the demand survives retries, restarts, replicas and loans.
 /// Only a worker that can sandbox offers it. Any denial fails the job.
 pub const CONFINED_METHOD: &str = "confined";
 
@@ -97,7 +97,7 @@ pub fn rerun_reason_in(result: &Json) -> Option<String> {
 
 /// What the sandbox has denied according to a result, as one displayable line.
 pub fn denial_in(result: &Json) -> Option<String> {
-    // Workers up to 0.5.0 report only the reason for a rerun.
+    // A stored result may have only the reason for a rerun.
     sentence_in(result, SANDBOX_DENIAL).or_else(|| rerun_reason_in(result))
 }
 

@@ -12,9 +12,8 @@
 //! A crash therefore loses no finished job that is still in the log. Of any other attempt, it loses at most the time
 //! since its last report in the snapshot.
 //!
-//! Unlike a new kind of record in the job log, a snapshot does not make older releases refuse that log. Combinations of
-//! user, machine and neighbour are not kept, so a class of 100 students on 50 machines needs 150 rows a day instead of
-//! 5,000.
+//! Combinations of user, machine and neighbour are not kept, so a class of 100 students on 50 machines needs 150 rows a
+//! day instead of 5,000.
 
 mod totals;
 

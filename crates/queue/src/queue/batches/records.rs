@@ -57,8 +57,8 @@ impl ExpiredCounts {
         StoredState::Ended(Box::new(end))
     }
 
-    /// Adds that an unknown number of jobs may be lost. They count as one expired job, so that earlier releases also
-    /// treat the batch as incomplete.
+    /// Adds that an unknown number of jobs may be lost. They count as one expired job, which makes the batch
+    /// incomplete.
     #[must_use]
     pub fn after_salvage(self) -> ExpiredCounts {
         ExpiredCounts { all: self.all.saturating_add((!self.is_salvaged).into()), is_salvaged: true, ..self }
