@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use mutirao_wire::expiry::CredentialLifetime;
-use mutirao_wire::files::WRAPPER_SERVICE;
 use mutirao_wire::message_text::for_display::TLS_ONLY;
 use mutirao_wire::{ErrorAnswer, Permission, is_valid_name};
 
@@ -155,9 +154,9 @@ impl Rights {
     }
 }
 
-/// Whether a job or call of this service may run a command: `shell`, or the wrapper of assignments with files.
+/// Whether a job or call of this service may run a command.
 pub fn is_command_service(service: &str) -> bool {
-    matches!(service, "shell" | WRAPPER_SERVICE)
+    service == "shell"
 }
 
 /// The error for a request that [`Rights::OtherAccount`] does not allow.

@@ -24,7 +24,6 @@ use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, PARAMS_FILE, RESULT_FILE, STDIN_FILE};
 use mutirao_wire::shell;
 use mutirao_wire::{JobStatus, Json};
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::attached::{internal_output, internal_outputs};
@@ -45,8 +44,6 @@ const MAX_OUTPUTS: usize = 1_000_000;
 pub const MAX_SELECTED: usize = 4 * MAX_OUTPUTS;
 
 /// Describes one dependency of a job.
-#[derive(Deserialize, Serialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub struct DependencyHeader {
     /// The name by which `AFTER` refers to the dependency.
     pub name: String,
@@ -57,10 +54,7 @@ pub struct DependencyHeader {
     pub row: String,
     pub params: String,
     pub result: String,
-    /// In a [bundle](crate::sets::bundle): the names and sizes in bytes of the files that follow.
-    pub files: Vec<(String, u64)>,
-    /// Set only if the dependency is named in `AFTER_ANY`, which bundles do not support.
-    #[serde(skip)]
+    /// Set only if the dependency is named in `AFTER_ANY`.
     pub outcome: Option<DependencyOutcome>,
 }
 
@@ -219,19 +213,6 @@ impl DependencyLayout {
             }
         }
         Ok(())
-    }
-
-    /// Returns each dependency's matching files and printed output, for a worker that does not support patterns.
-    pub fn select_by_job(&self, take: &[String]) -> io::Result<Vec<Tree>> {
-        let mut trees = vec![Tree::default(); self.jobs.len()];
-        for (name, writers) in self.matching_outputs(take)? {
-            writers.iter().try_for_each(|it| trees[it.job].insert(name.clone(), it.node.clone()))?;
-        }
-        for (name, writers) in &self.written {
-            let mut internal = writers.iter().filter(|it| it.is_internal);
-            internal.try_for_each(|it| trees[it.job].insert(name.clone(), it.node.clone()))?;
-        }
-        Ok(trees)
     }
 
     /// The files that a job with these patterns gets (all files if there are none). Fails if a pattern matches nothing.
@@ -424,10 +405,7 @@ mod tests {
             let [name, number, job_id, row, params, result] =
                 ["b", number, number, "1", "1", result].map(str::to_owned);
             layout
-                .add(
-                    &DependencyHeader { name, number, job_id, row, params, result, files: Vec::new(), outcome: None },
-                    &tree(outputs),
-                )
+                .add(&DependencyHeader { name, number, job_id, row, params, result, outcome: None }, &tree(outputs))
                 .unwrap();
         }
         layout.finish(store, &mut writer, &|| Ok(())).unwrap();
@@ -464,7 +442,6 @@ mod tests {
             assert_eq!(paths(&take(pattern).unwrap(), false), top, "{pattern}");
         }
         assert_eq!(paths(&take("same").unwrap(), true), "after/b/1/same after/b/2/same");
-        assert_eq!(layout.select_by_job(&["out".to_owned()]).unwrap(), [tree("out/x.csv=1"), tree("stdout=long")]);
         for invalid in ["x.csv", "*.png", "../a", "a[", "/same"] {
             assert_eq!(take(invalid).unwrap_err().kind(), io::ErrorKind::InvalidInput, "{invalid}");
         }

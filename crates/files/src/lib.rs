@@ -17,7 +17,7 @@
 //!   after                   the files that a job gets from its dependencies
 //!   unread                  detects whether the job has opened any of those files
 //!   attached                inlines tiny outputs in the result of a command
-//!   sets                    plain files and tar archives over HTTP, for curl and for earlier releases
+//!   sets                    plain files and tar archives over HTTP, for curl and apps
 //! ```
 //!
 //! Errors are `io::Error`s whose kind says how to handle them. `InvalidInput` and `FileTooLarge` are permanent.

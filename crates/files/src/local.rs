@@ -42,8 +42,8 @@ pub fn hash_file(path: &Path) -> io::Result<(Object, FileStamp)> {
 pub enum ObjectOrigin {
     /// A file, with its stamp at the time of hashing.
     Path(PathBuf, FileStamp),
-    /// A temporary file, and the object's offset in it.
-    TempFile(std::sync::Arc<File>, u64),
+    /// A temporary file.
+    TempFile(std::sync::Arc<File>),
 }
 
 /// Local objects that are available for upload.
@@ -69,9 +69,9 @@ impl LocalObjects {
         if let Some(bytes) = self.listings.get(&object).or_else(|| self.contents.get(&object)) {
             return Ok(Box::new(bytes.get(from as usize..).unwrap_or_default()));
         }
-        let (mut file, start) = match self.files.get(&object) {
-            Some(ObjectOrigin::Path(path, _)) => (File::open(path).map_err(with_path(path))?, 0),
-            Some(ObjectOrigin::TempFile(file, start)) => (file.try_clone()?, *start),
+        let mut file = match self.files.get(&object) {
+            Some(ObjectOrigin::Path(path, _)) => File::open(path).map_err(with_path(path))?,
+            Some(ObjectOrigin::TempFile(file)) => file.try_clone()?,
             None if object.size == 0 => return Ok(Box::new(io::empty())),
             None => {
                 return Err(io::Error::other(format!(
@@ -79,7 +79,7 @@ impl LocalObjects {
                 )));
             }
         };
-        file.seek(SeekFrom::Start(start + from))?;
+        file.seek(SeekFrom::Start(from))?;
         Ok(Box::new(file))
     }
 }

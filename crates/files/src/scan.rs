@@ -85,7 +85,7 @@ impl InputScan {
         copy.rewind()?;
         let content = Object::from_reader(&copy, size)?;
         if size > 0 {
-            self.local.files.insert(content, ObjectOrigin::TempFile(Arc::new(copy), 0));
+            self.local.files.insert(content, ObjectOrigin::TempFile(Arc::new(copy)));
         }
         self.insert(
             name,

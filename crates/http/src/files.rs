@@ -8,16 +8,12 @@ use std::time::Duration;
 use mutirao_auth::{Rights, forbidden, patterns_allow};
 use mutirao_core::{CoreView, DependencyJob};
 use mutirao_http_framing::{Head, Length};
-use mutirao_wire::files::{
-    AFTER_FILE, AFTER_VERSION_FILE, APP_SET_PREFIX, FILE_NAME_FORM, INPUTS, attempt_of, folder_of, is_file_name,
-    is_optional,
-};
-use mutirao_wire::stable_text::format_stable;
+use mutirao_wire::files::{APP_SET_PREFIX, FILE_NAME_FORM, INPUTS, folder_of, is_file_name, is_optional};
 use mutirao_wire::time::Time;
-use mutirao_wire::{ErrorAnswer, ErrorCode, JobId, JobRef, JobView, Permission, Role, ServiceName, SetName};
+use mutirao_wire::{ErrorAnswer, ErrorCode, JobId, JobRef, JobView, Permission, Role, ServiceName};
 
 use super::answers::AnswerFormat;
-use super::context::{HandlerResult, RequestContext, RouteAction, invalid, respond};
+use super::context::{HandlerResult, RequestContext, RouteAction, invalid};
 use super::response::DateField;
 use super::{HttpCaller, NodeView, PendingAction, Response, ResponseOptions};
 
@@ -60,11 +56,6 @@ pub enum FileOperation {
     Get {
         range: (Option<u64>, Option<u64>),
         head_only: bool,
-    },
-    /// Like `Get`, but downloads the outputs of `dependencies` as one file.
-    GetOutputs {
-        range: (Option<u64>, Option<u64>),
-        dependencies: Vec<DependencyJob>,
     },
     /// Upload the body at offset `from` of a file of `total` bytes.
     Put {
@@ -116,13 +107,8 @@ pub(super) fn has_ticket(head: &Head<'_>, set: &str, caller: &HttpCaller, view: 
         && caller.rights != Rights::Unencrypted
         && head.field("file-ticket").is_some_and(|ticket| {
             let folder = folder(head).unwrap_or(INPUTS);
-            let mut keys = view.authority.secret.iter().chain(view.transfer_key);
-            // Uploading outputs may take arbitrarily long, so a running attempt's ticket does not expire.
-            let runs = attempt_of(folder).is_some_and(|attempt| view.node.is_running(&attempt));
-            let is_renewed =
-                runs && view.transfer_key.is_some_and(|key| key.ticket_allows(ticket, set, folder, false, 0));
-            is_renewed
-                || keys.any(|key| key.ticket_allows(ticket, set, folder, head.method != "PUT", view.wall.as_secs()))
+            let secret = view.authority.secret.as_ref();
+            secret.is_some_and(|key| key.ticket_allows(ticket, set, folder, head.method != "PUT", view.wall.as_secs()))
         })
 }
 
@@ -156,11 +142,6 @@ pub(super) fn handle_set(context: &mut RequestContext<'_>) -> HandlerResult {
             format!("an app uses the file set `{set}`; remove the app first"),
         ));
     }
-    if let Some(folder) = folder(head).filter(|_| head.method == "GET")
-        && matches!(&*context.argument(1), AFTER_FILE | AFTER_VERSION_FILE)
-    {
-        return handle_dependencies(context, &id, folder);
-    }
     if head.method == "DELETE" || (head.method == "PUT" && folder(head).is_none()) {
         if is_optional(set) {
             return Err(invalid("set", set, "a name that does not begin with _"));
@@ -171,33 +152,6 @@ pub(super) fn handle_set(context: &mut RequestContext<'_>) -> HandlerResult {
         }
     }
     transfer(context, id.as_str(), folder(head).unwrap_or(INPUTS))
-}
-
-/// Serves the outputs of a job's dependencies to the attempt's worker, which has already been authorised for this
-/// folder.
-fn handle_dependencies(context: &RequestContext<'_>, set: &SetName, folder: &str) -> HandlerResult {
-    let NodeView { node, now, .. } = context.view;
-    let unknown = || {
-        Response::error(
-            ErrorCode::NotFound,
-            "the outputs of dependencies are available only for an unfinished job that was submitted with \
-             --after",
-        )
-    };
-    let job =
-        attempt_of(folder).map(|it| it.job_id).filter(|job| node.files_of(job, now).is_some_and(|(own, _)| own == set));
-    let job = job.ok_or_else(unknown)?;
-    let (after, tag) = node.after_of(&job).zip(node.dependencies_tag(&job)).ok_or_else(unknown)?;
-    if context.argument(1) == AFTER_VERSION_FILE {
-        // The worker caches these files by this version string. Include the submitter's permitted methods and the
-        // `TAKE` file patterns, so that it does not reuse files fetched with other rights or patterns.
-        let methods = after.methods.as_ref().map_or_else(String::new, |all| all.join(" "));
-        let version = format!("{tag} {methods} {}", format_stable("%", &[&after.take]).0);
-        return respond(Response::new("text/plain", version.into_bytes()));
-    }
-    let dependencies = dependencies_of(node, &job, now)?;
-    let operation = FileOperation::GetOutputs { range: range(context.head).unwrap_or_default(), dependencies };
-    hand_over(FileRequest::new(set.as_str(), folder, AFTER_FILE, operation))
 }
 
 /// Returns a job's file set and state, if the caller may see its files.

@@ -85,8 +85,6 @@ pub struct NodeView<'a> {
     /// The key with which callers prove their account, on a system that does not name the owners of sockets.
     pub account_key: Option<&'a AccountKey>,
     pub authority: &'a TokenAuthority,
-    /// The key that signs the transfer tokens which this master gives to workers.
-    pub transfer_key: Option<&'a mutirao_auth::Secret>,
     pub now: Time,
     /// The time since 1970.
     pub wall: Duration,

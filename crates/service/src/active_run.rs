@@ -178,10 +178,9 @@ impl ActiveRun {
         max: Option<Duration>,
         runs: &RunTable,
     ) -> ActiveRun {
-        let spent = workspace.as_ref().and_then(|workspace| workspace.input_fetch_time.get().copied());
-        let left = run.timeout.saturating_sub(spent.unwrap_or_default());
-        let service_limit = max.filter(|max| *max < left);
-        let deadline = Instant::now() + service_limit.unwrap_or(left);
+        let timeout = run.timeout;
+        let service_limit = max.filter(|max| *max < timeout);
+        let deadline = Instant::now() + service_limit.unwrap_or(timeout);
         ActiveRun {
             grant: runs.take_grant(run.run),
             run,
@@ -189,7 +188,7 @@ impl ActiveRun {
             deadline,
             setup_time: Mutex::default(),
             raised: Mutex::new(RaisedLimits {
-                max_extra_time: max.map(|max| max.saturating_sub(left)),
+                max_extra_time: max.map(|max| max.saturating_sub(timeout)),
                 ..RaisedLimits::default()
             }),
             service_limit,

@@ -81,9 +81,6 @@ pub struct Workspace {
     pub root: PathBuf,
     /// The maximum file size that the master accepts.
     pub(super) max_bytes: u64,
-    /// The part of the time limit that was spent downloading inputs.
-    #[doc(hidden)]
-    pub input_fetch_time: OnceLock<Duration>,
     files: OnceLock<JobFiles>,
     /// The job's datasets, which are in [`JobFiles::dir`] only while the command runs.
     #[doc(hidden)]
@@ -134,7 +131,6 @@ impl Workspace {
         Workspace {
             root,
             max_bytes,
-            input_fetch_time: OnceLock::new(),
             files: OnceLock::new(),
             datasets: OnceLock::new(),
             project: OnceLock::new(),

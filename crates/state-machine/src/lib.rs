@@ -379,6 +379,8 @@ pub struct Run {
     pub attempt: Option<Attempt>,
     /// Whether and how to report the run's output with [`Input::Printed`].
     pub output: Watch,
+    /// Where the attempt's inputs and outputs are, if it has any.
+    pub files: Option<std::sync::Arc<mutirao_wire::files::FileInstructions>>,
 }
 
 /// How a run or an attempt ended.

@@ -1,14 +1,13 @@
 //! Reads the input and output folders of jobs from a master's file sets. All functions here block.
 //!
-//! A folder is stored as a record in the object store, inline in its job's result, or as plain files uploaded by curl
-//! or an older release. Each form can be read both as a tree and as plain files, so senders and receivers of all
-//! releases interoperate.
+//! A folder is stored as a record in the object store, inline in its job's result, or as plain files that were
+//! uploaded over HTTP. Each form can be read both as a tree and as plain files.
 //!
 //! *Plain files* are stored under their names instead of as hashed objects. A *root* is the hash of a tree's top
 //! directory listing. A *pin* protects objects from eviction.
 
 use std::collections::HashSet;
-use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::io::{self, ErrorKind, Read, Seek};
 use std::sync::Arc;
 
 use mutirao_core::DependencyJob;
@@ -155,25 +154,9 @@ impl SharedFiles {
 
     fn pack(&self, tree: &Tree, folder_kind: FolderKind) -> io::Result<PackedTree> {
         // An archive assembled here may slightly exceed the master's upload size limit.
-        let packed = PackedTree::new(tree, folder_kind, Some(self.sets.max_bytes.saturating_add(8192)))?;
+        let packed = PackedTree::new(tree, folder_kind, self.sets.max_bytes.saturating_add(8192))?;
         let detail = "these files are too many or too large to transfer over plain HTTP";
         if packed.omitted.is_empty() { Ok(packed) } else { Err(io::Error::new(ErrorKind::FileTooLarge, detail)) }
-    }
-
-    /// Presents part of a folder as plain files. Its objects must be in the store.
-    pub(crate) fn plain_part(&self, location: FolderRef, part: &Tree) -> io::Result<PlainFolder<'_>> {
-        let packed = Arc::new(self.pack(part, location.kind())?);
-        Ok(PlainFolder { shared: self, location, listing: packed.listing(), packed: Some((packed, None)) })
-    }
-
-    /// The files that a job takes from each dependency, in the order of [`headers`]. The returned `ObjectPin` keeps
-    /// them from being evicted from the store.
-    pub(crate) fn taken_by_dependency(
-        &self,
-        DependencySpec { job, tag, take, .. }: &DependencySpec,
-    ) -> io::Result<(Vec<Tree>, ObjectPin)> {
-        let layout = self.layouts.get(tag, &|| Ok(()), || self.build_layout(job.clone(), &|| Ok(())))?;
-        Ok((layout.0.select_by_job(take)?, layout.1.clone()))
     }
 
     /// Returns the roots of a set's input trees, importing plain files if necessary.
@@ -192,7 +175,7 @@ impl SharedFiles {
     }
 
     /// Imports plain files into the object store, once per version of their folder.
-    fn import(
+    pub(crate) fn import(
         &self,
         location: &FolderRef,
         listing: &FolderListing,
@@ -261,8 +244,7 @@ impl SharedFiles {
     }
 
     /// Returns the root hash of a modified input tree, in which files taken from dependencies replace any inputs with
-    /// the same paths. The master must do this itself, because on a clash, workers of all releases would keep the
-    /// input.
+    /// the same paths. The master must do this itself, because on a clash, a worker keeps the input.
     pub(crate) fn overlay_taken(
         &self,
         set: &str,
@@ -333,7 +315,7 @@ impl SharedFiles {
 }
 
 /// Checks that a set's plain input files exist and are fully uploaded.
-pub(crate) fn check_inputs(listing: &FolderListing) -> io::Result<()> {
+fn check_inputs(listing: &FolderListing) -> io::Result<()> {
     if let Some(name) = listing.partial.keys().next() {
         return Err(refused(format!(
             "the upload of `{name}` was not complete when the job began; finish the upload, then submit the \
@@ -347,7 +329,7 @@ pub(crate) fn check_inputs(listing: &FolderListing) -> io::Result<()> {
 }
 
 /// The dependencies in the order in which a job gets them, each with the folder of its outputs.
-pub(crate) fn headers(dependencies: &[DependencyJob]) -> Vec<(DependencyHeader, Option<FolderRef>)> {
+fn headers(dependencies: &[DependencyJob]) -> Vec<(DependencyHeader, Option<FolderRef>)> {
     let text = |json: &Option<Json>| json.as_ref().map_or("null", Json::as_str).to_owned();
     let mut headers = Vec::new();
     for same_name in dependencies.chunk_by(|one, other| one.name == other.name) {
@@ -360,7 +342,6 @@ pub(crate) fn headers(dependencies: &[DependencyJob]) -> Vec<(DependencyHeader, 
                 row: text(&dependency.row),
                 params: text(&dependency.params),
                 result: text(&dependency.job.result),
-                files: Vec::new(),
                 outcome: dependency.may_fail.then(|| DependencyOutcome {
                     status: dependency.job.status,
                     reason: dependency.job.reason.clone(),
@@ -379,18 +360,6 @@ fn in_input_order(jobs: &[DependencyJob]) -> Vec<&DependencyJob> {
     let mut jobs = Vec::from_iter(jobs);
     sort_by_position(&mut jobs, |job| job.row.as_ref()?.member("N")?.as_str().parse().ok());
     jobs
-}
-
-/// Opens a plain file at offset `from`, and passes the reader to the callback.
-pub(crate) fn read_from(
-    folder: &PlainFolder<'_>,
-    name: &str,
-    from: u64,
-    take: &mut dyn FnMut(&mut dyn Read) -> io::Result<()>,
-) -> io::Result<()> {
-    let mut file = folder.open(name)?;
-    file.seek(SeekFrom::Start(from))?;
-    take(&mut file)
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ impl PeekRoute {
         let peer = TransferPeer::new(&self.pool, connect.as_ref().map(|connect| connect as _), self.request, keepalive);
         TransferPeer { timeout: Duration::ZERO, ..peer }.peek().map_err(|error| {
             if is_disconnect(&error) || error.kind() == ErrorKind::InvalidInput {
-                return io::Error::other("the worker of the job does not answer; it may run an older version");
+                return io::Error::other("the worker of the job does not answer");
             }
             error
         })

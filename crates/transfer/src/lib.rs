@@ -6,7 +6,7 @@
 //! [`Transfers`]. This crate reaches the event loop only through [`TransferHost`] and [`TransferMailbox`].
 //!
 //! A *set* is a file set, and a *link* is usually a connection for file transfers. *Plain files* are stored under their
-//! names instead of as hashed objects, for curl and earlier releases. A *hold* keeps a set while no job uses it. A
+//! names instead of as hashed objects, for curl and apps. A *hold* keeps a set while no job uses it. A
 //! *ticket* is a signed, expiring permission to access certain files.
 //!
 //! ```text

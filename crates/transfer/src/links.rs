@@ -115,7 +115,9 @@ pub(crate) fn serve(shared: &SharedFiles, mut link: TransferLink, rights: &Right
                 }
             }
             Ok((TransferGrant::Outputs(location, scope, job), request)) => {
-                let found = ReadableTrees::for_outputs(shared, &location, &request);
+                let found = with_keepalive(&mut link, |keepalive| {
+                    ReadableTrees::for_outputs(shared, &location, &request, keepalive)
+                });
                 let found = found.and_then(|it| it.with_checkpoints(shared, &location.set, job.as_ref()));
                 if read(shared, found, &request, &mut link)? {
                     downloads.record_sent(&location, &request);
@@ -253,15 +255,20 @@ impl ReadableTrees {
         })
     }
 
-    fn for_outputs(shared: &SharedFiles, location: &FolderRef, request: &LinkRequest) -> io::Result<ReadableTrees> {
+    fn for_outputs(
+        shared: &SharedFiles,
+        location: &FolderRef,
+        request: &LinkRequest,
+        keepalive: KeepaliveFn<'_>,
+    ) -> io::Result<ReadableTrees> {
         let mut answer = LinkAnswer::default();
         match shared.stored_folder(location)? {
             StoredFolder::Roots(roots) => answer.roots = roots,
-            StoredFolder::Plain(listing) => answer.plain = !listing.files.is_empty(),
+            StoredFolder::Plain(listing) => answer.roots = shared.import(location, &listing, keepalive)?,
             StoredFolder::Attached(..) => {}
         }
         if let Some(last) = &request.input {
-            let inputs = shared.store.tree(&shared.inputs(&location.set, &|| Ok(()))?, MAX_ENTRIES)?;
+            let inputs = shared.store.tree(&shared.inputs(&location.set, keepalive)?, MAX_ENTRIES)?;
             answer.is_input = inputs.files().any(|(name, _)| name.last().to_string() == *last);
         }
         Ok(ReadableTrees { answer, dependency_tree: None, checkpoints: Vec::new() })

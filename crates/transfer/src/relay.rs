@@ -199,8 +199,8 @@ impl BorrowerRoute {
             let connect = connect.as_ref().map(|connect| connect as _);
             let worker = RefCell::new(worker);
             let keepalive = &|| worker.borrow_mut().send_keepalive();
-            // Keepalives tell the worker how many bytes have been relayed. Workers of earlier releases, recognised by
-            // `request.bytes == 0`, accept only empty keepalives, so count nothing for them.
+            // Keepalives tell the worker how many bytes have been relayed. They stay empty unless the request has
+            // stated the size of its objects.
             let progress = &|bytes: u64| worker.borrow_mut().relayed += if request.bytes > 0 { bytes } else { 0 };
             let done = work(&TransferPeer {
                 timeout: BORROWER_TIMEOUT,

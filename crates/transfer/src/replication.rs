@@ -3,7 +3,7 @@
 //! A *ticket* is a signed, expiring permission to access one file set. *Plain files* are sent by name over HTTP,
 //! instead of as hashed objects.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -95,28 +95,25 @@ impl Transfers<'_> {
 
 impl ReplicaTarget {
     /// Replicates these folders, which belong to one file set, and the newest checkpoint under each folder prefix in
-    /// `series`. A master of an earlier release gets no checkpoints.
+    /// `series`.
     fn push(&self, shared: &SharedFiles, locations: Vec<FolderRef>, series: &[String]) -> io::Result<()> {
         let set = locations[0].set.clone();
         let mut folders = Vec::new();
         for series in series {
             folders.extend(shared.store.checkpoints(&set, series)?.into_iter().next());
         }
-        // The folders to send as plain files (by name) if the other master turns out to be too old for file transfer
-        // links.
-        let mut legacy_fallback = Vec::new();
         for location in locations {
             match shared.stored_folder(&location)? {
                 StoredFolder::Plain(listing) if listing.files.is_empty() => {}
                 StoredFolder::Plain(_) => push_plain(&self.plain, shared, location)?,
-                StoredFolder::Attached(..) => legacy_fallback.push(location),
+                // These files are replicated with the result.
+                StoredFolder::Attached(..) => {}
                 StoredFolder::Roots(roots) => {
                     folders.push(Folder { set: location.set.clone(), folder: location.folder.clone(), roots });
-                    legacy_fallback.push(location);
                 }
             }
         }
-        if folders.is_empty() && legacy_fallback.is_empty() {
+        if folders.is_empty() {
             return Ok(());
         }
         let fields = self.tickets[0].as_ref().map(|ticket| format!("File-Ticket: {ticket}\r\n")).unwrap_or_default();
@@ -126,19 +123,13 @@ impl ReplicaTarget {
             timeout: Duration::ZERO,
             ..TransferPeer::new(&self.pool, Some(&connect), template, &|| Ok(()))
         };
-        let put = |folders: Vec<Folder>| match folders.is_empty() {
-            true => connect(false).and_then(|mut link| link.await_upgrade()),
-            false => peer.put(folders, &[], &mut shared.store.reader(), &|_| {}),
-        };
+        let put = |folders| peer.put(folders, &[], &mut shared.store.reader(), &|_| {});
         match put(folders.clone()) {
-            Err(error) if error.kind() == ErrorKind::Unsupported => {
-                legacy_fallback.into_iter().try_for_each(|it| push_plain(&self.plain, shared, it))
-            }
-            // The other master got the inputs as plain files before its upgrade, and keeps them in that form.
+            // The other master has stored the inputs as plain files, and keeps them in that form.
             Err(error) if HasPlainInputs::is(&error) => {
                 push_plain(&self.plain, shared, FolderRef::inputs(&set))?;
                 folders.retain(|it| it.folder != INPUTS);
-                put(folders)
+                if folders.is_empty() { Ok(()) } else { put(folders) }
             }
             pushed => pushed,
         }

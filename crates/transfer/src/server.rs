@@ -1,7 +1,7 @@
 //! Serves file requests on connections detached from the event loop. A thread either answers one HTTP request for plain
 //! files or a backup and closes the connection, or upgrades it to a file transfer link.
 //!
-//! *Plain files* are transferred by name instead of as hashed objects, for curl and earlier releases.
+//! *Plain files* are transferred by name instead of as hashed objects, for curl and apps.
 
 use std::collections::HashSet;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -12,9 +12,6 @@ use std::time::Duration;
 use crossbeam_channel::RecvError;
 use mutirao_auth::{Rights, unauthorized};
 use mutirao_files::link::{ACCEPTED, LinkPool, TransferLink};
-use mutirao_files::sets::Unpacker;
-use mutirao_files::sets::bundle::DependencyBundle;
-use mutirao_files::store::ObjectPin;
 use mutirao_files::{BUFFER_BYTES, STALL_TIMEOUT, for_each_chunk};
 use mutirao_http::{FileOperation, FileRequest, Response};
 use mutirao_http_framing::{BodyDecoder, Length};
@@ -30,8 +27,7 @@ use socket2::SockRef;
 
 use crate::backup::BackupSource;
 use crate::disk::OBJECTS;
-use crate::folders::{FolderRef, PlainFolder, headers, read_from};
-use crate::grants::TransferGrant;
+use crate::folders::{FolderRef, PlainFolder};
 use crate::links::{self, MAX_SERVED};
 use crate::transfer_token::TransferToken;
 use crate::{SharedFiles, Transfers};
@@ -248,37 +244,13 @@ fn serve(
                 return for_each_chunk(content, |piece| stream.write_all(piece))?;
             }
         },
-        FileOperation::GetOutputs { range, ref dependencies } => match bundle(shared, folder, dependencies) {
-            Err(error) if error.kind() == ErrorKind::InvalidInput => {
-                Ok(Response::error(ErrorCode::WrongState, error.to_string()))
-            }
-            Err(error) => Err(error),
-            Ok((bundle, folders, _pin)) => {
-                let (response, from, bytes) = resolve_range((range.0, None), bundle.bytes);
-                respond(stream, Ok(response))?;
-                let open = |job: usize, name: &str, from, take: &mut dyn FnMut(&mut dyn Read) -> io::Result<()>| {
-                    folders[job].as_ref().map_or(Ok(()), |folder| read_from(folder, name, from, take))
-                };
-                return if bytes > 0 { bundle.send(&open, from, stream) } else { Ok(()) };
-            }
-        },
-        FileOperation::Put { body, from, total, expects_continue } => {
-            let response = begin_upload(shared, transfer, from, total).and_then(|upload| {
+        FileOperation::Put { body, from, total, expects_continue } => begin_upload(shared, transfer, from, total)
+            .and_then(|upload| {
                 if expects_continue {
                     stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n").and_then(|()| stream.flush())?;
                 }
                 receive(upload, body, &mut *stream)
-            });
-            let attempt = attempt_of(folder);
-            shared.report_disk_full(response.as_ref().err(), attempt.as_ref());
-            match response {
-                // Report a full disk as busy, so that the worker keeps its outputs and retries.
-                Err(error) if error.kind() == ErrorKind::StorageFull && attempt.is_some() => {
-                    Err(io::Error::new(ErrorKind::ResourceBusy, error))
-                }
-                response => response,
-            }
-        }
+            }),
     };
     respond(stream, response)
 }
@@ -287,48 +259,6 @@ fn serve(
 fn cached_files(shared: &SharedFiles) -> HashSet<String> {
     let cached = shared.store.cached_files().unwrap_or_default();
     cached.iter().map(|file| shared.sets.name_in_backup(OBJECTS, &file.content, &file.scope)).collect()
-}
-
-/// Packs the outputs of `dependencies` into one file, for a worker or lender of an earlier release. Also returns each
-/// dependency's output folder, and a pin that keeps the outputs in the store. `folder` identifies the attempt that
-/// asks.
-fn bundle<'a>(
-    shared: &'a SharedFiles,
-    folder: &str,
-    dependencies: &[mutirao_core::DependencyJob],
-) -> io::Result<(DependencyBundle, Vec<Option<PlainFolder<'a>>>, Option<ObjectPin>)> {
-    let attempt = attempt_of(folder).ok_or(ErrorKind::NotFound)?;
-    if dependencies.iter().any(|it| it.may_fail) {
-        return Err(mutirao_files::refused(
-            "the worker or its master runs an earlier release, which cannot run a job with --after-any; \
-                 upgrade the worker and its master",
-        ));
-    }
-    // `TAKE` selects which of the dependencies' files the job gets. A worker that asks for a bundle does not apply it,
-    // so the master does.
-    let (parts, pin) = match shared.mailbox.query(move |transfers| transfers.inputs_of(&attempt.job_id, None))? {
-        Some(TransferGrant::Inputs(_, Some(dependency_spec), _)) => {
-            // Call this even without `TAKE`, because it also fails if a dependency's outputs are incomplete.
-            let taken = shared.taken_by_dependency(&dependency_spec)?;
-            if dependency_spec.take.is_empty() { None } else { Some(taken) }
-        }
-        _ => None,
-    }
-    .unzip();
-    let mut parts = parts.into_iter().flatten();
-    let mut all = Vec::new();
-    let mut folders = Vec::new();
-    for (mut header, location) in headers(dependencies) {
-        let folder = match (location, parts.next()) {
-            (Some(location), Some(part)) => Some(shared.plain_part(location, &part)?),
-            (Some(location), None) => Some(shared.plain_folder(location)?),
-            (None, _) => None,
-        };
-        header.files = folder.as_ref().map(|folder| Unpacker::sorted_files(&folder.listing)).unwrap_or_default();
-        all.push(header);
-        folders.push(folder);
-    }
-    Ok((DependencyBundle::new(all)?, folders, pin))
 }
 
 fn begin_upload<'a>(

@@ -176,7 +176,7 @@ impl WorkerJobs {
 
     /// Accepts or refuses a job that arrived on `link`. `closed` is the reason if the worker accepts no new jobs.
     pub(super) fn accept(&mut self, order: JobOrder, link: LinkId, closed: Option<(Cause, &str)>) -> AcceptResult {
-        let JobOrder { attempt, call, service, method, params, timeout, output, .. } = order;
+        let JobOrder { attempt, call, service, method, params, timeout, output, files, .. } = order;
         let (needs, chosen) = self.reservations.needs_of(&attempt);
         match self.held.get(&attempt).filter(|_| !call) {
             Some(HeldAttempt::Running(_)) => return AcceptResult::AlreadyRunning,
@@ -216,7 +216,7 @@ impl WorkerJobs {
             self.runs.insert(run, attempt.clone());
             Some(attempt)
         };
-        let run = Box::new(Run { run, service, method, params, timeout, attempt, output });
+        let run = Box::new(Run { run, service, method, params, timeout, attempt, output, files });
         if call {
             AcceptResult::Start(run)
         } else {
@@ -558,6 +558,7 @@ fn query(run: RunId, user: &Json) -> Run {
         timeout: TASK_TIMEOUT,
         attempt: None,
         output: Watch::No,
+        files: None,
     }
 }
 
@@ -579,7 +580,7 @@ mod tests {
         let method = ServiceName::run();
         let params = Json::null();
         let timeout = Duration::from_secs(1);
-        JobOrder { attempt, call, service, method, params, timeout, output: Watch::No }
+        JobOrder { attempt, call, service, method, params, timeout, output: Watch::No, files: None }
     }
 
     fn jobs(slots: u32) -> WorkerJobs {

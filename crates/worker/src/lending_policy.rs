@@ -16,7 +16,6 @@ use std::time::Duration;
 use mutirao_state_machine::refusals::{MOVING, NO_GUESTS};
 use mutirao_state_machine::{LogLevel, Output, RunId, StateMachine};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::files::FileInstructions;
 use mutirao_wire::needs::{AttemptNeeds, ResourceGrant};
 use mutirao_wire::series::SeriesStep;
 use mutirao_wire::slots::{CIRCLE_METHOD, GUEST_METHOD, is_open_to_circles};
@@ -191,11 +190,10 @@ impl WorkerMachine {
         let announced = reservations.announced.as_ref().filter(|needs| needs.attempt == order.attempt);
         let Some(circle) = announced.and_then(|needs| needs.circle.as_deref()) else { return true };
         let is_trusted = reservations.resources.as_ref().is_some_and(|resources| resources.trusts(circle));
-        let service = FileInstructions::service_of(order);
-        if is_trusted && service == "shell" {
+        if is_trusted && order.service.as_str() == "shell" {
             order.method = ServiceName::new(GUEST_METHOD).expect("a name of letters");
         }
-        is_trusted || is_open_to_circles(&service)
+        is_trusted || is_open_to_circles(order.service.as_str())
     }
 
     /// Whether a job that has just arrived is a guest.
@@ -207,10 +205,7 @@ impl WorkerMachine {
                 is_sandboxed: matches!(order.method.as_str(), GUEST_METHOD | CIRCLE_METHOD),
             });
         }
-        // The substring search avoids parsing the parameters of most jobs.
-        let has_borrower = order.params.as_str().contains("\"SCOPE\"")
-            && FileInstructions::from_params(&order.service, &order.params)
-                .is_some_and(|(files, _)| files.scope.is_some());
+        let has_borrower = order.files.as_ref().is_some_and(|files| files.scope.is_some());
         (has_borrower || self.is_at_borrower()).then_some(GuestKind::Inferred)
     }
 

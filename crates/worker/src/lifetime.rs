@@ -19,7 +19,6 @@ use mutirao_state_machine::refusals::DRAINING;
 use mutirao_state_machine::{LogLevel, Outcome, Output, RunId};
 use mutirao_wire::JobOrder;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::files::FileInstructions;
 use mutirao_wire::time::{Time, human_duration};
 use mutirao_wire::time_left::TimeLeft;
 
@@ -118,8 +117,8 @@ impl LifetimeState {
 
     /// The timing to record for a job that has just arrived.
     pub(super) fn timing(&self, order: &JobOrder, now: Time) -> RunTiming {
-        let stop_duration = FileInstructions::from_params(&order.service, &order.params).and_then(|(files, _)| {
-            let after_term = Duration::from_millis(files.stop_within_ms?).min(self.limits.max_stop_within);
+        let stop_duration = order.files.as_ref().and_then(|files| {
+            let after_term = files.stop_within?.min(self.limits.max_stop_within);
             Some(max_stop_time(after_term, files.checkpoint.is_some()))
         });
         RunTiming { started_at: now, stop_duration }

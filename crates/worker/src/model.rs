@@ -605,7 +605,9 @@ fn order(attempt: Attempt) -> Body {
     let method = ServiceName::run();
     let params = Json::null();
     let timeout = TIMEOUT;
-    Body::Job(JobOrder { attempt, call: false, service, method, params, timeout, output: Watch::No }.into())
+    Body::Job(
+        JobOrder { attempt, call: false, service, method, params, timeout, output: Watch::No, files: None }.into(),
+    )
 }
 
 impl Model for WorkerModel {

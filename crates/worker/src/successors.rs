@@ -8,7 +8,6 @@ use std::collections::VecDeque;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LinkId, RunId};
-use mutirao_wire::files::FileInstructions;
 use mutirao_wire::needs::AttemptNeeds;
 use mutirao_wire::series::{MAX_DEPTH, SeriesStep, SlotReport};
 use mutirao_wire::time::Time;
@@ -57,7 +56,7 @@ impl WorkerMachine {
             self.report_slot(order.attempt, SlotReport::Returned);
             return None;
         }
-        if FileInstructions::may_be_in(&order.service, &order.params) {
+        if order.files.is_some() {
             self.out.notice(WorkerNotice::Prefetch(Box::new(order.clone())));
         }
         self.successors.waiting.push_back((announced, order));

@@ -44,7 +44,9 @@ fn job(attempt: Attempt) -> Body {
     let method = ServiceName::run();
     let params = Json::null();
     let timeout = Duration::from_secs(9);
-    Body::Job(JobOrder { attempt, call: false, service, method, params, timeout, output: Watch::No }.into())
+    Body::Job(
+        JobOrder { attempt, call: false, service, method, params, timeout, output: Watch::No, files: None }.into(),
+    )
 }
 
 fn welcome(master: &str, drop: Vec<Attempt>) -> Body {

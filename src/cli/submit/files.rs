@@ -172,9 +172,6 @@ impl SubmitFileArgs {
             eprintln!("warning: {}", mutirao_batch::unsent::flattened_input_note(&input));
         }
         let mut inputs = InputFiles::with_datasets(&self.input, &self.dataset, naming, &exclusions)?;
-        // Only insist on a worker that preserves the executable bit if the command contains `./`. Some file systems
-        // mark every file as executable, and `sh job.sh` must keep working on older workers, which drop the bit.
-        inputs.is_mode_optional = !params.as_str().contains("./");
         self.params_file.as_deref().map_or(Ok(()), |path| inputs.add_params(path))?;
         let is_named = self.input.iter().any(|path| path.file_name().is_some_and(|name| name == PARAMS_FILE));
         if is_named && matches!(params.as_str(), "null" | "{}") {

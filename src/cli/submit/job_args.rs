@@ -112,9 +112,6 @@ impl JobSettings {
         if let Some(after) = self.options().after {
             to.to = super::after::master_of(to, &after.names)?;
         }
-        if !self.take.is_empty() && mutirao_client::files::has_only_plain_files(&to.open_at(&to.to)) {
-            return Err(format!("{} runs an earlier release, which would ignore --take; nothing was submitted", to.to));
-        }
         Ok(())
     }
 

@@ -95,7 +95,16 @@ impl CachingExecutor {
         let [service, method] = [service, method].map(|name| ServiceName::new(name).unwrap());
         let run = RunId(unique());
         let params = Json::of(params);
-        self.services.run(Run { run, service, method, params, timeout: DEADLINE, attempt: None, output: Watch::No });
+        self.services.run(Run {
+            run,
+            service,
+            method,
+            params,
+            timeout: DEADLINE,
+            attempt: None,
+            output: Watch::No,
+            files: None,
+        });
         run
     }
 

@@ -114,7 +114,7 @@ impl ExecutorHarness {
         let service = name(service);
         let method = name(method);
         let params = Json::of(&params);
-        self.executor().run(Run { run, service, method, params, timeout, attempt: Some(attempt), output });
+        self.executor().run(Run { run, service, method, params, timeout, attempt: Some(attempt), output, files: None });
         run
     }
 

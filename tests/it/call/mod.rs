@@ -83,6 +83,7 @@ fn invalid_calls_are_refused_with_a_reason() {
             timeout: DEADLINE,
             attempt: None,
             output: Watch::No,
+            files: None,
         });
         harness.wait_outcome(run)
     };

@@ -188,14 +188,16 @@ fn a_released_set_stays_while_another_master_prepares_a_copy_with_it() {
 }
 
 #[test]
-fn a_worker_that_knows_no_files_gets_only_jobs_that_do_without() {
+fn an_assignment_has_file_instructions_beside_its_unchanged_parameters() {
     let master = TestMaster::start(&[]);
-    let mut old = master.node.client();
-    old.ask(r#"{"WORKER":"ALIVE","WORKER_UUID":"old","SLOTS":2,"SERVICES":["shell"]}"#);
-    for (set, service, line) in [("s", "with-files", json!(null)), ("_s", "shell", json!("ls"))] {
-        master.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": {"line": "ls"}, "FILES": set}));
-        let order = old.json();
-        assert_eq!((&order["SERVICE"], &order["PARAMS"]["line"]), (&json!(service), &line));
+    let mut worker = master.node.client();
+    worker.ask(r#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":3,"SERVICES":["shell"],"HAS":{"MEMORY":1000000000}}"#);
+    let params = json!({"line": "ls"});
+    for set in [json!("s"), json!("_s"), json!(null)] {
+        master.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "FILES": set}));
+        let order = worker.json();
+        assert_eq!([&order["SERVICE"], &order["PARAMS"]["line"], &order["FILES"]["SET"]], [&json!("shell"), &params["line"], &set]);
+        assert_eq!(order["FILES"]["PASS"].is_string(), set.is_string());
     }
     assert_eq!(master.ask(&json!({"TASK": "SUBMIT", "SERVICE": "query", "FILES": "s"}))["RESPONSE"], "ERROR");
 }
@@ -284,27 +286,4 @@ fn a_borrowed_worker_uses_the_files_of_its_borrower() {
     for (name, mut client) in ["a", "b", "c"].map(|name| (name, submit(name))) {
         assert!(client.wait().0.success() && read(&site, name) == bytes);
     }
-}
-
-#[test]
-fn an_expired_ticket_is_valid_only_while_its_attempt_runs() {
-    let site = SecuredDir::new();
-    noise(&site, "in", 10);
-    let master = TestMaster::start(&["--secret-file", site.path("secret").to_str().unwrap()]);
-    let address = master.node.address();
-    let _worker = site.node(&format!("worker --master {address} --allow-exec --secret-file secret"));
-    let to = format!("--to {address} --secret-file secret");
-    let accepted = site.ok(&format!("submit {to} shell --input in -- sleep 1000"));
-    let job = accepted.split_whitespace().next().unwrap();
-    let key_file = || files(master.directory.path()).into_iter().find(|path| path.ends_with("passes.json"));
-    wait_until("the job to be ordered", || key_file().is_some());
-    let stored: serde_json::Value = serde_json::from_slice(&fs::read(key_file().unwrap()).unwrap()).unwrap();
-    let key = mutirao::Secret::new(stored["key"].as_str().unwrap()).unwrap();
-    let is_admitted = |attempt: u32| {
-        let ticket = format!("File-Ticket: {}", key.ticket("s", &format!("{job}_{attempt}_0"), 1));
-        request(master.node.port, "GET /files/s", &[&format!("File-Folder: {job}_1_0"), &ticket], "").status != 401
-    };
-    assert!(is_admitted(1) && !is_admitted(2));
-    site.ok(&format!("job cancel {to} {job}"));
-    assert!(!is_admitted(1));
 }

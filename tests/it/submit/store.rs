@@ -6,14 +6,12 @@ use std::path::Path;
 use mutirao_files::Object;
 use mutirao_files::link::{LinkAction, LinkRequest, TransferLink};
 use mutirao_files::store::Folder;
-use serde_json::json;
 
-use crate::support::farm::{TestMaster, worker};
+use crate::support::farm::TestMaster;
 use crate::support::files::files;
 use crate::support::ports::free_port;
 use crate::support::process::{TestProcess, succeeds};
 use crate::support::site::SecuredDir;
-use crate::support::web::request;
 use crate::support::{DEADLINE, NodeProcess, wait_until};
 
 /// How many files below a directory have this size.
@@ -110,23 +108,4 @@ fn outputs_arrive_although_the_secret_was_replaced_during_the_job() {
     wait_until("the old secret to be refused", || !with_old.output().unwrap().status.success());
     run("touch go; node job show --key k --wait=60 --output out");
     assert_eq!(run("seq 9000 | cmp - out; cat ran"), "once\n");
-}
-
-#[test]
-fn the_master_applies_take_for_a_worker_that_fetches_plain_files() {
-    let site = SecuredDir::new();
-    let master = TestMaster::start(&[]);
-    let _worker = worker(&master, "w", &["--allow-exec"]);
-    let line = "node submit --batch b --output-dir out shell.run -- sh -c 'echo 1 > a; echo 2 > b'";
-    succeeds(site.shell(line).env("NODE_TO", master.address()));
-    let versions = ["a", "b"].map(|name| {
-        let job =
-            master.ask(&json!({"TASK": "SUBMIT", "SERVICE": "nobody", "AFTER": "b", "TAKE": [name], "FILES": "_s"}));
-        let folder = format!("File-Folder: {}_1_0", job["JOB_ID"].as_str().unwrap());
-        let get = |file| request(master.node.port, &format!("GET /files/_s/{file}"), &[&folder], "").text().to_owned();
-        let bundle = get(mutirao_wire::files::AFTER_FILE);
-        assert!(bundle.contains(&format!(r#""FILES":[["{name}",2]]"#)), "{bundle}");
-        get(mutirao_wire::files::AFTER_VERSION_FILE)
-    });
-    assert_ne!(versions[0], versions[1]);
 }

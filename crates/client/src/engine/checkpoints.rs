@@ -48,7 +48,6 @@ impl BatchRun {
         update.comparison.retain_unfinished(set.is_none());
         if set.is_some() {
             draft.options.files = set;
-            draft.options.tree = record.options.tree;
             draft.files = None;
             draft.inheritance.clone_from(&self.inheritance);
             return Ok(None);

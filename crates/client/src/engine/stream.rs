@@ -226,7 +226,6 @@ impl BatchRun {
     fn add_files(&mut self, JobDraft { submit, options, files, inheritance, .. }: &mut JobDraft) -> Result<(), Error> {
         let (Some((sharing, _)), None) = (&mut self.sharing, inheritance) else { return Ok(()) };
         options.files.clone_from(&self.plan.options.files);
-        options.tree = self.plan.options.tree;
         let added = match files.take() {
             Some(own) => sharing.add(own, options),
             None => sharing.add_paths(InputPlacement::copies(&self.plan.flattened, &submit.params).0, options),

@@ -13,7 +13,7 @@ use mutirao_wire::{JobId, JobOptions, JobRecord, JobStatus, RetryRequest, Servic
 use super::inputs::{Exclusions, InputFiles, InputNaming, name_of};
 use super::private::PrivacyGuard;
 use super::upload::{FileSetHold, SharedInputs};
-use super::{has_only_plain_files, note, open_link, transfer_error};
+use super::{note, open_link, transfer_error};
 use crate::connection::Connection;
 
 /// Uploads replacement input files and directories, and puts each job's new file set into its retry request. The jobs
@@ -25,12 +25,6 @@ pub fn amend<'a>(
     exclusions: &Exclusions,
     jobs: impl Iterator<Item = (&'a JobRecord, &'a mut RetryRequest)>,
 ) -> io::Result<FileSetHold> {
-    if has_only_plain_files(master) {
-        return Err(io::Error::other(format!(
-            "{} runs an older version, which cannot change the inputs of a job; upgrade that master",
-            master.address()
-        )));
-    }
     let inputs = InputFiles::find(paths, InputNaming::AsTyped, exclusions)?;
     let paths = names_in(&inputs, paths)?;
     let jobs = Vec::from_iter(jobs);

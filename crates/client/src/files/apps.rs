@@ -28,7 +28,7 @@ impl AppArchive {
         // Make `base` absolute, so that errors show the full path.
         let base = std::path::absolute(Path::new(".").join(base))?;
         let scan = InputFiles::find_in(&base, paths, &[], InputNaming::AsTyped, &Exclusions::new(&[], None)?)?.scan;
-        let packed = PackedTree::new(&scan.tree, FolderKind::App, Some(u64::MAX))?;
+        let packed = PackedTree::new(&scan.tree, FolderKind::App, u64::MAX)?;
         if !packed.omitted.is_empty() {
             return Err(mutirao_files::listing::too_many_entries(mutirao_wire::files::MAX_TREE_ENTRIES));
         }

@@ -46,9 +46,6 @@ pub struct InputFiles {
     pub(super) compiled: OnceLock<Vec<CompiledInput>>,
     /// The cached result of [`InputFiles::private_files`].
     pub(super) private: OnceLock<Vec<PrivateFile>>,
-    /// Whether the job can do without the files' executable bits, and so may run on a worker of version 0.1, which
-    /// drops them.
-    pub is_mode_optional: bool,
 }
 
 fn name(text: &str) -> TreePath {
@@ -101,8 +98,7 @@ impl InputFiles {
             }
             named.insert(name_of(typed, path, naming)?, path.clone());
         }
-        // Drop the marker file that makes `params.json` replace the job's parameters. It may be left over in the output
-        // directory of a job from an earlier release.
+        // Drop the marker file that makes `params.json` replace the job's parameters. Only an explicit request may add it.
         scan.tree.remove(&name(PARAMS_MARK));
         Ok(InputFiles { scan, named, base: base.to_owned(), ..InputFiles::default() })
     }
@@ -256,19 +252,6 @@ impl InputFiles {
         let modified = Some(stamp.modified_nanoseconds());
         self.scan.local.files.values().any(is_same_file)
             || same_named.any(|(_, file)| file.modified == modified && has_content(file.content))
-    }
-
-    /// Whether a job with these inputs needs a worker that supports directories and executable files.
-    pub(super) fn needs_tree(&self) -> bool {
-        let tree = &self.scan.tree;
-        let is_plain = |(name, node): (&TreePath, &TreeNode)| {
-            let top = name.top_level_name().filter(|top| is_file_name(top) && !is_reserved(top));
-            let is_misread = top == Some(PARAMS_FILE) && tree.file(PARAMS_MARK).is_none();
-            matches!(node, TreeNode::File(file) if self.is_mode_optional || !file.is_executable())
-                && top.is_some()
-                && !is_misread
-        };
-        tree.len() > MAX_FILES || !tree.iter().all(is_plain)
     }
 }
 

@@ -90,11 +90,6 @@ impl JobDirectory {
             };
             let answer = match peer.peek() {
                 Ok(answer) if !answer.wait => return Ok(Some(answer)),
-                Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => {
-                    Err(io::Error::other(
-                        "the master runs an older version, which shows files only after the job has finished",
-                    ))
-                }
                 Err(error) if error.kind() == ErrorKind::NotFound => return Err(error),
                 other => other,
             };

@@ -1,5 +1,4 @@
-//! The client side of file transfer: uploads the inputs of jobs and saves their outputs. With an older master it falls
-//! back to plain files.
+//! The client side of file transfer: uploads the inputs of jobs and saves their outputs.
 //!
 //! ```text
 //!   inputs    finds the inputs of jobs;  upload: makes file sets of them;  uploader: sends what a master lacks
@@ -192,15 +191,7 @@ pub(crate) fn open_link(master: &Connection) -> io::Result<TransferLink> {
     TransferLink::open_with(master.address(), master.credentials.certificates.as_ref(), master.timeout, fields)
 }
 
-/// Whether the master is an older release that transfers files only by name, not by content hash. False if it is
-/// unreachable.
-pub fn has_only_plain_files(master: &Connection) -> bool {
-    open_link(master)
-        .and_then(|mut link| link.await_upgrade())
-        .is_err_and(|error| error.kind() == io::ErrorKind::Unsupported)
-}
-
-/// The maximum file size that the master accepts, or `None` if it does not report one.
+/// The maximum file size that the master accepts, or `None` if it cannot be asked.
 pub fn max_file_bytes(master: &Connection) -> Option<u64> {
     let mut master = master.duplicate();
     master.connect().ok()?;

@@ -4,29 +4,27 @@
 //! Unless the job has succeeded, its outputs include its newest checkpoint, even before it has finished.
 
 use std::cell::OnceCell;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::fs;
-use std::io::{self, ErrorKind, Seek, Write};
+use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mutirao_files::attached::{self, OutputsSummary};
 pub use mutirao_files::link::LinkPool;
 use mutirao_files::link::{LinkRequest, ObjectSink, TransferPeer, disconnect_error};
-use mutirao_files::local::{LocalObjects, ObjectOrigin, supports_symlinks, with_path};
+use mutirao_files::local::{LocalObjects, supports_symlinks, with_path};
 use mutirao_files::project::{CONFLICTS_DIR, is_cache, is_in_git, outermost};
 use mutirao_files::scan::is_ignore_file;
-use mutirao_files::sets::{FolderKind, RemoteFolder, Unpacker};
 use mutirao_files::{FileEntry, MAX_ENTRIES, Object, Tree, TreeNode, TreePath, listing, refused};
 use mutirao_os::FileStamp;
-use mutirao_wire::files::is_reserved;
 use mutirao_wire::setup::is_from_neighbour;
 use mutirao_wire::{Address, JobId, JobRef, Json};
 
 use super::modes::{ModePolicy, directory_limit};
 use super::saved::{FileSource, SavedOutputs};
 use super::sinks::{FileSink, OnFileComplete, StreamSink};
-use super::{TransferMeter, open_link, remote, transfer_error, with_progress};
+use super::{TransferMeter, open_link, transfer_error};
 use crate::connection::Connection;
 use crate::engine::saving::save_directory;
 use crate::failover::JobLocation;
@@ -39,9 +37,6 @@ use crate::user_files::{
 enum OutputStorage {
     InResult(LocalObjects),
     InStore,
-    /// Plain files on the master, which are fetched by name instead of by hash. The fields are their folder, their
-    /// names, and the files already unpacked from archives.
-    Plain(Box<RemoteFolder>, HashMap<Object, String>, LocalObjects),
 }
 
 /// The output files of one job, listed and fetched on demand.
@@ -127,7 +122,7 @@ impl JobOutputs {
             return Ok((tree, OutputStorage::InResult(local)));
         }
         let request = LinkRequest { stopped: Some(true), ..LinkRequest::default() };
-        let in_store = self.with_peer(request, &TransferMeter::default(), |peer| {
+        self.with_peer(request, &TransferMeter::default(), |peer| {
             let answer = peer.newest_roots()?;
             let read = |root: &Object| listing::read(*root, MAX_ENTRIES, &mut |level| peer.load_listings(level));
             let mut tree = answer.roots.first().map(read).transpose()?.unwrap_or_default();
@@ -138,47 +133,8 @@ impl JobOutputs {
                 checkpoint.merge_missing(&tree);
                 tree = checkpoint;
             }
-            Ok(if answer.plain { None } else { Some(tree) })
-        });
-        match in_store {
-            Ok(Some(tree)) => Ok((tree, OutputStorage::InStore)),
-            Err(error) if error.kind() != ErrorKind::Unsupported => Err(error),
-            _ => self.find_plain(),
-        }
-    }
-
-    fn find_plain(&self) -> io::Result<(Tree, OutputStorage)> {
-        let mut remote = remote(&self.master, format!("/results/{}", self.job));
-        let master = self.master.duplicate();
-        let job = self.job.clone();
-        remote.relocate = Some(Arc::new(move || relocate(&master, &job)));
-        remote.is_known.set(true);
-        let listing = remote.list()?;
-        let mut unpacker = Unpacker::new(FolderKind::Outputs);
-        let mut names = HashMap::new();
-        let mut unpacked = LocalObjects::default();
-        let mut spool = None;
-        for (name, size) in Unpacker::sorted_files(&listing) {
-            if !is_reserved(&name) {
-                // An interrupted download is resumed only if this identity is unchanged.
-                let identity = format!("{} {:?} {} {name}", self.job, listing.version, self.result);
-                let object = Object { size, ..Object::of(identity.as_bytes()) };
-                unpacker.add(&name, size, &mut io::empty(), &mut |_, _| Ok(object))?;
-                names.insert(object, name);
-                continue;
-            }
-            let file = spool.take().map_or_else(|| tempfile::tempfile().map(Arc::new), Ok)?;
-            let mut file = Arc::clone(spool.insert(file));
-            let mut keep = |size, bytes: &mut dyn io::Read| {
-                let start = file.stream_position()?;
-                io::copy(bytes, &mut file)?;
-                let object = Object { size, ..Object::of(&start.to_le_bytes()) };
-                unpacked.files.insert(object, ObjectOrigin::TempFile(Arc::clone(&file), start));
-                Ok(object)
-            };
-            with_progress(&remote, &name, size).read(&name, 0, |bytes| unpacker.add(&name, size, bytes, &mut keep))?;
-        }
-        Ok((unpacker.tree, OutputStorage::Plain(Box::new(remote), names, unpacked)))
+            Ok((tree, OutputStorage::InStore))
+        })
     }
 
     /// The tree of all outputs. Fails with `NotFound` if the job had no files, or its master has forgotten it.
@@ -204,31 +160,20 @@ impl JobOutputs {
         self.with_peer(request, &TransferMeter::default(), |peer| peer.roots()).map_or(true, |answer| answer.is_input)
     }
 
-    /// Whether the outputs' object ids are real content hashes.
-    pub(super) fn has_hashes(&self) -> io::Result<bool> {
-        self.listing().map(|(_, bytes)| !matches!(bytes, OutputStorage::Plain(..)))
-    }
-
     fn fetch(&self, sink: &mut dyn ObjectSink, bytes: u64) -> io::Result<()> {
-        let (remote, local) = match &self.listing()?.1 {
+        let local = match &self.listing()?.1 {
             OutputStorage::InStore => {
                 let meter = TransferMeter::default();
                 meter.begin("outputs", bytes);
                 return self.with_peer(LinkRequest::default(), &meter, |peer| peer.get(sink));
             }
-            OutputStorage::InResult(local) => (None, local),
-            OutputStorage::Plain(remote, names, local) => (Some((remote, names)), local),
+            OutputStorage::InResult(local) => local,
         };
         while let wanted = sink.wanted()?
             && !wanted.is_empty()
         {
             for part @ (object, from) in wanted {
-                match remote.and_then(|(remote, names)| Some((remote, names.get(&object)?))) {
-                    Some((remote, name)) => {
-                        with_progress(remote, name, object.size).read(name, from, |bytes| sink.receive(part, bytes))?
-                    }
-                    None => sink.receive(part, &mut local.open(object, from)?)?,
-                }
+                sink.receive(part, &mut local.open(object, from)?)?;
             }
         }
         Ok(())
@@ -236,7 +181,7 @@ impl JobOutputs {
 
     /// Writes the content of one output file to `out`.
     pub fn copy(&self, file: &FileEntry, out: &mut dyn Write) -> io::Result<()> {
-        let mut sink = StreamSink::new(file.content, self.has_hashes()?, out);
+        let mut sink = StreamSink::new(file.content, out);
         self.fetch(&mut sink, 0)?;
         sink.end()
     }
@@ -303,7 +248,6 @@ impl JobOutputs {
     }
 
     fn save_at(&self, files: Vec<(Destination, FileEntry)>, saved: &SavedOutputs) -> io::Result<()> {
-        let has_hashes = self.has_hashes()?;
         let modes = ModePolicy { keeps_read_only: false, is_guest: is_from_neighbour(&self.result) != Some(false) };
         let summary = OutputsSummary::from_result(&self.result).unwrap_or_default();
         let here = OnceCell::new();
@@ -314,7 +258,7 @@ impl JobOutputs {
             modes.saved(file, has_new_mode, old, present)
         };
         let missing = files.into_iter().filter(|(destination, file)| {
-            !has_hashes || !saved.is_up_to_date(destination, file, |old| mode(&destination.path, file, Some(old), old))
+            !saved.is_up_to_date(destination, file, |old| mode(&destination.path, file, Some(old), old))
         });
         self.download(missing.collect(), &saved.files, &mut |mut partial, file| {
             let path = partial.destination().path.clone();
@@ -330,7 +274,7 @@ impl JobOutputs {
         user_files: &UserFiles,
         finish: OnFileComplete<'_>,
     ) -> io::Result<()> {
-        let mut saver = FileSink::new(files, self.has_hashes()?, user_files, finish);
+        let mut saver = FileSink::new(files, user_files, finish);
         loop {
             let bytes = saver.bytes();
             let fetched = self.fetch(&mut saver, bytes);
@@ -475,7 +419,7 @@ impl JobOutputs {
 pub(super) fn unknown_replacement(names: &str) -> String {
     format!(
         "jobs changed {names}, which is outside this directory, behind a symbolic link. Their worker cannot tell \
-         whether they replaced the link or wrote through it, so nothing was changed there. Upgrade that worker, give it \
+         whether they replaced the link or wrote through it, so nothing was changed there. Give that worker \
          a local disk, or send a copy instead of the link"
     )
 }

@@ -53,7 +53,7 @@ impl Provenance {
         }
     }
 
-    /// Fetches the names and hashes of the inputs. Fails for another user's job, and with an older master.
+    /// Fetches the names and hashes of the inputs. Fails for another user's job.
     pub fn load_inputs(&mut self, master: &Connection, record: &JobRecord) -> io::Result<()> {
         let job = &record.view.job_id;
         let request = LinkRequest { job_id: Some(job.to_string()), inputs: true, ..LinkRequest::default() };
@@ -62,9 +62,7 @@ impl Provenance {
         let peer =
             TransferPeer { timeout: Duration::ZERO, ..TransferPeer::new(&pool, Some(&connect), request, &|| Ok(())) };
         let answer = peer.roots()?;
-        self.is_outdated = !answer.is_exact.ok_or_else(|| {
-            io::Error::other("the master runs an older version, which does not show inputs; upgrade that master")
-        })?;
+        self.is_outdated = answer.is_exact != Some(true);
         self.has_directory |= !answer.roots.is_empty();
         let read = |root, max| listing::read(root, max, &mut |level| peer.load_listings(level));
         for root in answer.roots {

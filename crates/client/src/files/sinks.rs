@@ -47,7 +47,6 @@ pub(super) struct FileSink<'a> {
     user_files: &'a UserFiles,
     finish: OnFileComplete<'a>,
     files: VecDeque<(Destination, FileEntry)>,
-    has_hashes: bool,
     /// The partial download of the first file, if its transfer was interrupted.
     interrupted: Option<PartialFile>,
     /// The files that could not be written.
@@ -57,11 +56,10 @@ pub(super) struct FileSink<'a> {
 impl<'a> FileSink<'a> {
     pub(super) fn new(
         files: Vec<(Destination, FileEntry)>,
-        has_hashes: bool,
         user_files: &'a UserFiles,
         finish: OnFileComplete<'a>,
     ) -> FileSink<'a> {
-        FileSink { user_files, finish, files: files.into(), has_hashes, interrupted: None, failed: Vec::new() }
+        FileSink { user_files, finish, files: files.into(), interrupted: None, failed: Vec::new() }
     }
 
     /// The size of the files that are still to be saved.
@@ -85,9 +83,9 @@ impl<'a> FileSink<'a> {
             Ok(Err(error)) => Ok(Err(error)),
             Ok(Ok(())) => match object.check(partial.content()) {
                 // Data written to a stream cannot be retracted, so a wrong hash is final there.
-                Err(wrong) if self.has_hashes && destination.is_stream() => Ok(Err(wrong)),
-                Err(wrong) if self.has_hashes => Err(wrong),
-                _ => Ok((self.finish)(partial, entry)),
+                Err(wrong) if destination.is_stream() => Ok(Err(wrong)),
+                Err(wrong) => Err(wrong),
+                Ok(()) => Ok((self.finish)(partial, entry)),
             },
         }
     }
@@ -153,19 +151,18 @@ impl ObjectSink for FileSink<'_> {
 /// Writes one object to a stream.
 pub(super) struct StreamSink<'a> {
     object: Object,
-    has_hash: bool,
     out: &'a mut dyn Write,
     hasher: ObjectHasher,
 }
 
 impl<'a> StreamSink<'a> {
-    pub(super) fn new(object: Object, has_hash: bool, out: &'a mut dyn Write) -> StreamSink<'a> {
-        StreamSink { object, has_hash, out, hasher: ObjectHasher::new() }
+    pub(super) fn new(object: Object, out: &'a mut dyn Write) -> StreamSink<'a> {
+        StreamSink { object, out, hasher: ObjectHasher::new() }
     }
 
     /// Fails if the written data does not match the object's hash.
     pub(super) fn end(self) -> io::Result<()> {
-        if self.has_hash { self.object.check(self.hasher.finish()) } else { Ok(()) }
+        self.object.check(self.hasher.finish())
     }
 }
 

@@ -23,7 +23,7 @@ use mutirao_wire::files::{JOB_SET_SUFFIX_LEN, STDIN_FILE};
 use mutirao_wire::{JobOptions, ServiceName};
 
 use super::inputs::InputFiles;
-use super::uploader::{InputUploader, NewSet, UploadFormat, hex_digest, single_use_name};
+use super::uploader::{InputUploader, NewSet, hex_digest, single_use_name};
 use super::{PROGRESS_THRESHOLD, note, remote_set};
 use crate::connection::Connection;
 
@@ -84,13 +84,9 @@ impl InputFiles {
             self.add_empty(STDIN_FILE)?;
         }
         self.note_skipped_credentials();
-        let mut set = single_use_name();
-        let mut uploader = InputUploader::new(master)?;
-        if !uploader.try_objects(vec![NewSet::new(&set, None, &mut self)], None, None)? {
-            set = uploader.put_plain_resumably(set, &mut self)?;
-        }
+        let set = single_use_name();
+        InputUploader::new(master)?.upload(vec![NewSet::new(&set, None, &mut self)], None, None)?;
         options.files = ServiceName::new(set);
-        options.tree = uploader.sends_tree(&self);
         Ok(())
     }
 }
@@ -122,13 +118,8 @@ impl SharedInputs {
         shared.note_skipped_credentials();
         let set = hex_digest(&format!("{run} {}", shared.root()), SHARED_SET_NAME_LEN);
         let mut uploader = InputUploader::new(master)?;
-        if !uploader.try_objects(vec![NewSet::new(&set, None, &mut shared)], Some(&set), None)? {
-            // Ignore a refusal: version 0.1 does not support holds, and the upload below would report any other cause.
-            let _: io::Result<()> = remote_set(master, &set).hold(true);
-            uploader.put_plain(&set, &shared.scan.tree, &[&shared])?;
-        }
+        uploader.upload(vec![NewSet::new(&set, None, &mut shared)], Some(&set), None)?;
         options.files = ServiceName::new(&set);
-        options.tree = uploader.sends_tree(&shared);
         let hold = FileSetHold::renew(master, &set)?;
         Ok((SharedInputs { uploader, set, shared, unsent: Vec::new(), with_paths: HashMap::new() }, hold))
     }
@@ -151,7 +142,6 @@ impl SharedInputs {
         own.note_skipped_credentials();
         let set = format!("{}-{}", self.set, hex_digest(&own.root().to_string(), JOB_SET_SUFFIX_LEN));
         options.files = ServiceName::new(&set);
-        options.tree |= self.uploader.sends_tree(&own);
         self.unsent.push((set, own));
         Ok(())
     }
@@ -163,10 +153,9 @@ impl SharedInputs {
         paths.retain(|path| {
             matches!(shared.get(&path.first()), None | Some(TreeNode::Directory(_))) && shared.get(path).is_none()
         });
-        if paths.is_empty() || self.uploader.format == UploadFormat::FlatFiles {
+        if paths.is_empty() {
             return Ok(());
         }
-        options.tree = true;
         if let Some(set) = self.with_paths.get(&paths) {
             options.files.clone_from(set);
             return Ok(());
@@ -187,9 +176,7 @@ impl SharedInputs {
     /// which the master must already have.
     pub(crate) fn copy_with(&mut self, own: Option<Object>) -> io::Result<(String, FileSetHold)> {
         let set = hex_digest(&nonce(), SHARED_SET_NAME_LEN);
-        if !self.uploader.try_objects(vec![NewSet::new(&set, own, &mut self.shared)], Some(&set), None)? {
-            return Err(io::Error::new(ErrorKind::Unsupported, "the master is too old to copy a file set"));
-        }
+        self.uploader.upload(vec![NewSet::new(&set, own, &mut self.shared)], Some(&set), None)?;
         FileSetHold::renew(&self.uploader.master, &set).map(|hold| (set, hold))
     }
 
@@ -216,20 +203,8 @@ impl SharedInputs {
     }
 
     fn send_own(&mut self, unsent: &mut [(String, InputFiles)]) -> io::Result<()> {
-        if self.uploader.format != UploadFormat::Objects {
-            // A set of plain files cannot build on another, so each gets its own copy of the shared inputs.
-            return unsent.iter().try_for_each(|(set, own)| {
-                let mut tree = self.shared.scan.tree.clone();
-                tree.merge_missing(&own.scan.tree);
-                self.uploader.put_plain(set, &tree, &[own, &self.shared])
-            });
-        }
         let base = Some(self.shared.root());
         let sets = Vec::from_iter(unsent.iter_mut().map(|(set, own)| NewSet::new(set, base, own)));
-        if sets.is_empty() || self.uploader.try_objects(sets, None, Some(&self.shared))? {
-            return Ok(());
-        }
-        let why = "the master was replaced by one of an earlier release during the upload; run the command again";
-        Err(io::Error::other(why))
+        if sets.is_empty() { Ok(()) } else { self.uploader.upload(sets, None, Some(&self.shared)) }
     }
 }

@@ -193,12 +193,13 @@ impl CallHandler<'_> {
         match *at {
             CallRoute::Local => {
                 let run = call.run_id();
-                let run = Run { run, service, method, params, timeout, attempt: None, output: Watch::No };
+                let run = Run { run, service, method, params, timeout, attempt: None, output: Watch::No, files: None };
                 self.outbox.outputs.push_back(Output::Start(Box::new(run)));
             }
             CallRoute::Worker(worker) => {
                 let attempt = Attempt { job_id: call.job_id(), attempt: 1 };
-                let order = JobOrder { attempt, call: true, service, method, params, timeout, output: Watch::No };
+                let order =
+                    JobOrder { attempt, call: true, service, method, params, timeout, output: Watch::No, files: None };
                 if !self.farm.call(worker, order, now) {
                     let error = ErrorAnswer::new(
                         "CALL",

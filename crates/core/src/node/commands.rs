@@ -13,7 +13,6 @@
 
 use mutirao_group::apps::WorkerIncarnation;
 use mutirao_state_machine::{LinkId, LogLevel, Outcome, Output, Run};
-use mutirao_wire::files::FileInstructions;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Call, ErrorAnswer, ErrorCode, RequestId, ServerId, WorkerWelcome};
 
@@ -80,10 +79,7 @@ impl WorkerSide<'_> {
 
     /// Runs an assignment from this worker's master, unless it is a command that anybody could have submitted.
     pub(super) fn run_for_master(&mut self, run: Box<Run>, now: Time) {
-        let has_command = || {
-            FileInstructions::from_params(&run.service, &run.params).is_some_and(|(order, _)| order.service == SHELL)
-        };
-        let is_restricted = !self.own.config.commands_for_anybody && (run.service.as_str() == SHELL || has_command());
+        let is_restricted = !self.own.config.commands_for_anybody && run.service.as_str() == SHELL;
         // A master need not send a welcome before its first assignment.
         let link = self.worker.as_ref().and_then(|worker| worker.master()?.1);
         let is_other_account = link.is_some_and(|link| self.outbox.links.is_other_account(link));

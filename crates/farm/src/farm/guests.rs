@@ -8,7 +8,6 @@ use std::time::Duration;
 use mutirao_loans::slots::{GuestOrigin, SpareWorker};
 use mutirao_state_machine::attempts::DispatchGate;
 use mutirao_state_machine::free_resources::FreeResources;
-use mutirao_wire::files::FileInstructions;
 use mutirao_wire::slots::{FEATURES_METHOD, SlotRequest};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, MAX_SERVICES, Needs, ServerId, ServiceName};
@@ -56,8 +55,7 @@ impl FarmWorker {
 
     /// Whether the worker may run a guest, given where it comes from.
     pub(super) fn admits(&self, origin: &GuestOrigin, order: &JobOrder) -> bool {
-        let admits =
-            |spare: SpareWorker<'_>| spare.admits(origin.circle.as_deref(), &FileInstructions::service_of(order));
+        let admits = |spare: SpareWorker<'_>| spare.admits(origin.circle.as_deref(), order.service.as_str());
         origin.circle.is_none() || self.as_spare(self.total_resources()).is_some_and(admits)
     }
 

@@ -50,6 +50,7 @@ fn assignment(job: &str, of: &str, params: &str) -> JobOrder {
         params: Json::new(params).unwrap(),
         timeout: Duration::from_secs(60),
         output: Watch::No,
+        files: None,
     }
 }
 

@@ -219,10 +219,6 @@ pub struct LinkAnswer {
     /// Whether to retry the request, because a newer checkpoint may still be uploading.
     #[serde(skip_serializing_if = "is_default")]
     pub wait: bool,
-    /// Whether the outputs are stored by name instead of as objects, and so can only be downloaded from the HTTP route
-    /// `/results`.
-    #[serde(skip_serializing_if = "is_default")]
-    pub plain: bool,
     /// After `INPUT`: whether the job had an input with that file name.
     #[serde(skip_serializing_if = "is_default")]
     pub is_input: bool,
@@ -251,8 +247,7 @@ pub struct LinkAnswer {
     /// With `data`: the size of the whole file in bytes.
     #[serde(skip_serializing_if = "is_default")]
     pub size: u64,
-    /// After `INPUTS`: whether these are exactly the inputs that the job ran with. Earlier releases omit this field and
-    /// send the outputs instead.
+    /// After `INPUTS`: whether these are exactly the inputs that the job ran with.
     #[serde(skip_serializing_if = "is_default")]
     pub is_exact: Option<bool>,
     /// After `ROOTS` with `NEXT`: the paths of the next job's datasets, escaped as in a listing.

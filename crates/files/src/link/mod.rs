@@ -209,11 +209,7 @@ impl TransferLink {
         };
         match head {
             Ok(ResponseInfo { status: 101, .. }) => Ok(()),
-            Ok(ResponseInfo { status: 404, .. }) | Err(_) => Err(io::Error::new(
-                ErrorKind::Unsupported,
-                "the master runs an earlier release, which does not support this kind of file transfer; \
-                 upgrade that master",
-            )),
+            Err(_) => Err(io::Error::other("unexpected response; the server is not a master that stores files")),
             Ok(head) => {
                 let mut body = Vec::new();
                 head.read_body(&mut self.stream, 1 << 16, &mut body).map_err(socket_error)?;

@@ -1,4 +1,4 @@
-//! The file transfer format for curl and earlier releases: a *set* has folders of plain files, which are sent over
+//! The file transfer format for curl and apps: a *set* has folders of plain files, which are sent over
 //! HTTP, one connection for each file. A *plain file* is identified by its name instead of its hash.
 //!
 //! A top-level file with an ordinary name is sent as it is, and the file [`EXECUTABLES`] says whether it is executable.
@@ -8,12 +8,10 @@
 //!   remote   lists, uploads and downloads the plain files of a folder
 //!   pack     presents a tree as plain files
 //!   unpack   reads plain files as a tree
-//!   bundle   the outputs of all dependencies of a job as one plain file
 //! ```
 //!
 //! [`EXECUTABLES`]: mutirao_wire::files::EXECUTABLES
 
-pub mod bundle;
 mod pack;
 mod remote;
 mod unpack;

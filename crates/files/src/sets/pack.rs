@@ -27,18 +27,13 @@ pub(super) const FIXED_MTIME: u64 = 1_153_704_088;
 #[derive(Default)]
 pub struct PackedTree {
     pub files: BTreeMap<String, PlainFile>,
-    /// Whether the receiver must unpack archives.
-    pub has_archives: bool,
-    /// Whether any top-level file is executable.
-    pub has_executables: bool,
-    /// The entries that are omitted, because they fit into no archive or the receiver accepts no archives.
+    /// The entries that are omitted, because they fit into no archive.
     pub omitted: Vec<TreePath>,
 }
 
 impl PackedTree {
-    /// Packs a tree. `max_bytes` is the maximum size of an archive, or `None` if the receiver is too old to support
-    /// archives.
-    pub fn new(tree: &Tree, folder_kind: FolderKind, max_bytes: Option<u64>) -> io::Result<PackedTree> {
+    /// Packs a tree. `max_bytes` is the maximum size of an archive.
+    pub fn new(tree: &Tree, folder_kind: FolderKind, max_bytes: u64) -> io::Result<PackedTree> {
         let mut tree = tree.without_links()?;
         let name = |text| TreePath::parse(text).expect("our names are valid");
         let gives_params = folder_kind == FolderKind::Inputs && tree.remove(&name(PARAMS_MARK)).is_some();
@@ -64,9 +59,8 @@ impl PackedTree {
         }
         let has_archives = !packed.is_empty() || plain.len() > MAX_FILES;
         let has_executables = plain.values().any(FileEntry::is_executable);
-        let mut packed_tree = PackedTree { has_archives, has_executables, ..PackedTree::default() };
-        let has_extras = max_bytes.is_some() && (has_archives || has_executables);
-        let max_plain = if has_extras { MAX_FILES - RESERVED_FOR_ARCHIVES } else { MAX_FILES };
+        let mut packed_tree = PackedTree::default();
+        let max_plain = if has_archives || has_executables { MAX_FILES - RESERVED_FOR_ARCHIVES } else { MAX_FILES };
         let mut executables = String::new();
         for (top, file) in plain {
             if packed_tree.files.len() >= max_plain
@@ -81,12 +75,12 @@ impl PackedTree {
             }
             packed_tree.files.insert(top.to_owned(), PlainFile::new(FileSegment::Content(file.content)));
         }
-        if !executables.is_empty() && max_bytes.is_some() {
+        if !executables.is_empty() {
             packed_tree
                 .files
                 .insert(EXECUTABLES.to_owned(), PlainFile::new(FileSegment::Bytes(executables.into_bytes())));
         }
-        packed_tree.add_archives(packed, max_bytes.unwrap_or(0));
+        packed_tree.add_archives(packed, max_bytes);
         Ok(if folder_kind == FolderKind::Inputs && tree.is_empty() { PackedTree::empty_inputs() } else { packed_tree })
     }
 
@@ -268,7 +262,7 @@ mod tests {
     fn round_trip(sent: &Tree, folder_kind: FolderKind, max_bytes: u64) -> (PackedTree, Tree) {
         let contents = sent.files().map(|(_, file)| (file.content, vec![b'x'; file.content.size as usize])).collect();
         let local = LocalObjects { contents, ..LocalObjects::default() };
-        let packed_tree = PackedTree::new(sent, folder_kind, Some(max_bytes)).unwrap();
+        let packed_tree = PackedTree::new(sent, folder_kind, max_bytes).unwrap();
         let mut unpacker = Unpacker::new(folder_kind);
         for (name, size) in Unpacker::sorted_files(&packed_tree.listing()) {
             let mut file = packed_tree.files[&name].open(&local);

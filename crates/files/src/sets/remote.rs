@@ -3,7 +3,7 @@
 //! An interrupted transfer is resumed. It fails when the master refuses it, or after [`RECONNECT_TIMEOUT`] without
 //! progress.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,10 +37,7 @@ type HeadersFn = dyn Fn(&mut BlockingStream, &Address, &str) -> io::Result<Strin
 /// A folder on a master.
 #[derive(Clone)]
 pub struct RemoteFolder {
-    address: RefCell<Address>,
-    /// Called after a failed request to find a reachable master that has the folder. If `None`, the master never
-    /// changes.
-    pub relocate: Option<Arc<dyn Fn() -> Option<Address> + Send + Sync>>,
+    address: Address,
     certificates: Option<Certificates>,
     path: String,
     /// Builds the authentication headers. It is called for each request, because tokens expire.
@@ -77,7 +74,7 @@ impl From<io::Error> for RemoteFailure {
 }
 
 impl RemoteFolder {
-    /// `path` is `/files/SET` or `/results/JOB`. `headers` gets each new connection, its master and the request's target,
+    /// `path` is a route such as `/files/SET`. `headers` gets each new connection, its master and the request's target,
     /// and returns HTTP header lines, each ending in CR LF.
     pub fn new(
         address: Address,
@@ -87,8 +84,7 @@ impl RemoteFolder {
     ) -> RemoteFolder {
         let (is_known, max_offset) = Default::default();
         RemoteFolder {
-            address: RefCell::new(address),
-            relocate: None,
+            address,
             certificates,
             path,
             headers: Arc::new(headers),
@@ -245,9 +241,6 @@ impl RemoteFolder {
             let mut link = self.request("GET", "", "")?;
             match ResponseInfo::read(&mut link)? {
                 Ok(ResponseInfo { status: 200, length: None, .. }) => Ok(link),
-                Ok(ResponseInfo { status: 404, .. }) => Err(RemoteFailure::Permanent(io::Error::other(
-                    "the master runs an older version, which does not support this request; upgrade that master",
-                ))),
                 Ok(ResponseInfo { status, length: Some(Length::Fixed(length)), .. }) => {
                     Err(read_error_response(&mut link, status, length))
                 }
@@ -273,16 +266,9 @@ impl RemoteFolder {
         let mut since = Instant::now();
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
         self.max_offset.set(0);
-        let mut is_first = true;
         let error = loop {
             let before = self.max_offset.get();
-            let has_master = std::mem::take(&mut is_first) || self.find_master();
-            let outcome = if has_master {
-                request()
-            } else {
-                Err(RemoteFailure::Disconnected(io::Error::other("the master does not answer")))
-            };
-            match outcome {
+            match request() {
                 Ok(done) => return Ok(done),
                 Err(RemoteFailure::Busy) => since = Instant::now(),
                 Err(RemoteFailure::Disconnected(_)) if self.max_offset.get() > before => since = Instant::now(),
@@ -293,22 +279,15 @@ impl RemoteFolder {
                 break error;
             }
         };
-        Err(io::Error::new(error.kind(), format!("cannot transfer {what} (master {}): {error}", self.address.borrow())))
-    }
-
-    /// Updates the master's address through `relocate`. Returns whether a master is available.
-    fn find_master(&self) -> bool {
-        let Some(relocate) = &self.relocate else { return true };
-        relocate().map(|address| self.address.replace(address)).is_some()
+        Err(io::Error::new(error.kind(), format!("cannot transfer {what} (master {}): {error}", self.address)))
     }
 
     /// Connects, and sends the head of a request for this file, or for the folder if `name` is empty.
     fn request(&self, method: &str, name: &str, headers: &str) -> io::Result<HttpStream> {
-        let address = self.address.borrow().clone();
-        let (mut stream, host) = super::connect(&address, self.certificates.as_ref(), self.timeout)?;
+        let (mut stream, host) = super::connect(&self.address, self.certificates.as_ref(), self.timeout)?;
         let target = format!("{}/{}", self.path, utf8_percent_encode(name, NON_ALPHANUMERIC));
         let target = target.trim_end_matches('/');
-        let fields = (self.headers)(&mut stream, &address, target)? + headers;
+        let fields = (self.headers)(&mut stream, &self.address, target)? + headers;
         stream.write_all(http::request(method, target, host, &fields).as_bytes())?;
         stream.flush()?;
         Ok(BufReader::new(stream))

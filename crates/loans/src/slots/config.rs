@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use mutirao_wire::files::WRAPPER_SERVICE;
 use mutirao_wire::slots::{GUEST_METHOD, QualifiedMethod};
 use mutirao_wire::{Address, Json, ServiceName};
 
@@ -73,9 +72,6 @@ impl NeighbourGrant {
     pub(super) fn may_lend_for(&self, method: &QualifiedMethod) -> bool {
         match (method.service.as_str(), method.method.as_str()) {
             ("system", "invalidate") => false,
-            // Refuse a job whose real method is inside a wrapper that this master could not decode. A worker of another
-            // release might decode it, and run a shell command.
-            (WRAPPER_SERVICE, _) => false,
             ("shell", _) if self.sandboxed && self.methods.is_empty() => true,
             // A shell command can read the secret of its worker, so a bare `*` is not enough: a pattern in `methods`
             // must name `shell`.

@@ -120,6 +120,7 @@ impl Queue {
             params: self.with_defaults(number).unwrap_or_else(|| job.params()),
             timeout: job.timeout(),
             output: Watch::No,
+            files: None,
         })
     }
 

@@ -190,6 +190,7 @@ impl Queue {
             method: self.classes.method(job.class).clone(),
             timeout: job.timeout(),
             output: Watch::No,
+            files: None,
         })
     }
 

@@ -270,7 +270,7 @@ fn withhold(body: &mut Body, node: CoreView<'_>) -> Outgoing {
         },
         Body::Incident(_) | Body::FleetOrders(_) => Outgoing::Drop,
         Body::Agree(agree) => send_if(!mutirao_group::may_hold_apps(&agree.kind), Outgoing::Drop),
-        Body::Job(order) => send_if(!is_command(&order.service) || is_other_service(order), Outgoing::Refuse),
+        Body::Job(order) => send_if(!is_command(&order.service), Outgoing::Refuse),
         Body::Call(call) => send_if(!is_command(&call.service), Outgoing::Refuse),
         Body::InnerCall(call) => send_if(!is_command(&call.service), Outgoing::Refuse),
         Body::Broadcast(call) => send_if(!is_command(&call.service), Outgoing::Refuse),
@@ -279,21 +279,13 @@ fn withhold(body: &mut Body, node: CoreView<'_>) -> Outgoing {
                 wants.retain(|want: &SlotRequest| !is_command(&want.method.service));
                 Outgoing::Send
             }
-            SlotMessage::Run { order, .. } => {
-                send_if(!is_command(&order.service) || is_other_service(order), Outgoing::Refuse)
-            }
+            SlotMessage::Run { order, .. } => send_if(!is_command(&order.service), Outgoing::Refuse),
             _ => Outgoing::Send,
         },
         Body::Copy(_) | Body::Replicate(_) | Body::FleetChange(_) | Body::FleetLogs(_) => Outgoing::Refuse,
         Body::FleetSync(_) => send_if(node.config().role == Role::Worker, Outgoing::Refuse),
         _ => Outgoing::Send,
     }
-}
-
-/// Whether an assignment with files is for a service other than `shell`.
-fn is_other_service(order: &mutirao_wire::JobOrder) -> bool {
-    mutirao_wire::files::FileInstructions::from_params(&order.service, &order.params)
-        .is_some_and(|(files, _)| !mutirao_auth::is_command_service(&files.service))
 }
 
 /// Removes commands, their batches and the events of apps from a list. A page that is left empty is the last one,

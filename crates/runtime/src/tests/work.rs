@@ -496,6 +496,7 @@ fn start(run: u64, method: &str) -> Output {
         timeout: DEADLINE,
         attempt: None,
         output: Watch::Text,
+        files: None,
     }))
 }
 

@@ -199,7 +199,6 @@ impl HttpServer<'_> {
             node: self.core.view(),
             account_key: self.sockets.accept_gate.account_key(),
             authority: &self.access.authority,
-            transfer_key: self.access.transfer_key.get(),
             now: self.scheduler.clock.last(),
             wall: wall_clock(),
         };

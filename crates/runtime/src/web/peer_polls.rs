@@ -50,7 +50,6 @@ impl QueryRelay<'_> {
             node: self.core.view(),
             account_key: self.sockets.accept_gate.account_key(),
             authority: &self.access.authority,
-            transfer_key: self.access.transfer_key.get(),
             now: self.scheduler.now,
             wall: wall_clock(),
         };

@@ -207,6 +207,7 @@ mod tests {
             timeout: Duration::ZERO,
             attempt: Some(attempt),
             output: Watch::No,
+            files: None,
         };
         assert_eq!(
             String::from_utf8(request(7, &run, None, None, 250)).unwrap(),

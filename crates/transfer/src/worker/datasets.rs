@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use std::{fmt, io};
 
 use mutirao_files::datasets::{DatasetSpec, ReadyDataset};
@@ -43,32 +43,28 @@ pub(super) fn fetch(
     shared.datasets.get_or_fetch(&user, spec, &shared.store, &|sink| peer.get(sink), peer.keepalive)
 }
 
-/// Downloads the missing parts of these datasets, and adds them to the workspace. Returns the time spent on the conda
-/// bundle, if any.
+/// Downloads the missing parts of these datasets, and adds them to the workspace.
 pub(super) fn provide(
     run_files: &RunFiles,
     peer: &TransferPeer<'_>,
     specs: &[Arc<DatasetSpec>],
     workspace: &Workspace,
-) -> io::Result<Duration> {
+) -> io::Result<()> {
     if specs.len() < run_files.datasets.len() {
         return Err(refused("PARAMS names a dataset that is not among the inputs"));
     }
     let mut all: Vec<Arc<dyn mutirao_service::LocalDataset>> = Vec::new();
-    let mut bundle_time = Duration::ZERO;
     for specs in specs {
-        let begun = Instant::now();
         let dataset: Arc<dyn mutirao_service::LocalDataset> = Arc::new(FetchedDataset(fetch(run_files, peer, specs)?));
         if let Some(environment) = environment_of(specs, workspace) {
             let files = specs.tree.files().map(|(name, file)| (name.to_string(), file.content.to_string()));
             environment.set_bundle(dataset, files);
-            bundle_time = begun.elapsed();
         } else {
             all.push(dataset);
         }
     }
     workspace.datasets.get_or_init(|| all);
-    Ok(bundle_time)
+    Ok(())
 }
 
 /// Adds datasets to a setup's files. If the setup lists its inputs, it gets the datasets that overlap those paths.

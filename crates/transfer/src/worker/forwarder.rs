@@ -51,7 +51,7 @@ impl RunFiles {
         user: Option<&str>,
     ) -> io::Result<()> {
         let Some(forwarder) = &self.shared.forwarder else { return Ok(()) };
-        if !self.reports_traffic() || !is_worthwhile(sink)? {
+        if !is_worthwhile(sink)? {
             return Ok(());
         }
         if self.pool.local_ip().is_none() {
@@ -72,7 +72,7 @@ impl RunFiles {
             }
         };
         let report = &|request| {
-            let template = LinkRequest { token: self.instructions.pass.clone(), ..request };
+            let template = LinkRequest { token: Some(self.instructions.pass.clone()), ..request };
             let once = |peer: TransferPeer<'_>| {
                 TransferPeer {
                     timeout: Duration::ZERO,

@@ -13,21 +13,18 @@ use crossbeam_channel::RecvTimeoutError;
 use mutirao_files::after::{DIRECTORY, MAX_SELECTED};
 use mutirao_files::datasets::DatasetSpec;
 use mutirao_files::link::{LinkAnswer, LinkRequest, TransferPeer, parts_size};
-use mutirao_files::sets::{FolderKind, RemoteFolder, bundle};
+use mutirao_files::sets::{FolderKind, RemoteFolder};
 use mutirao_files::store::{AccessScope, Folder, ObjectPin};
 use mutirao_files::unread::OpenWatch;
 use mutirao_files::worker::{Checkout, InputTree, main_input};
 use mutirao_files::{KeepaliveFn, MAX_ENTRIES, Object, Tree, TreeNode, TreePath, listing, refused};
 use mutirao_service::{JobProject, Workspace};
-use mutirao_wire::files::{
-    AFTER_FILE, AFTER_VERSION_FILE, FolderListing, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_optional,
-};
-use mutirao_wire::{Json, MAX_LINE_BYTES};
+use mutirao_wire::Json;
+use mutirao_wire::files::{FolderListing, PARAMS_FILE, PARAMS_MARK, STDIN_FILE};
 
 use super::outputs::ExpectedOutput;
 use super::{RunFiles, resuming, setups};
 use crate::SharedFiles;
-use crate::folders::check_inputs;
 
 /// The largest parameter file that is read into memory. For a larger one, the service gets only the path.
 const MAX_PARAMS_BYTES: u64 = 16 << 20;
@@ -166,9 +163,6 @@ pub(super) struct PreparedInputs {
     pub(super) checkout: Checkout,
     /// The job's parameters, if they were sent as an input file.
     pub(super) params: Option<Json>,
-    /// The time spent waiting for disk space on the master, a checkpoint or a bundle. It does not count towards the
-    /// job's time limit.
-    pub(super) waited: Duration,
     pub(super) watch: Option<OpenWatch>,
 }
 
@@ -183,61 +177,40 @@ pub(super) fn prepare(
     let outputs = &Vec::from_iter(nested.map(|it| it.name.clone()).chain(run_files.checkpoints.clone()));
     let setup = workspace.setups.as_ref().and_then(|access| access.spec.setup.as_ref());
     let mut for_setup = None;
-    let mut waited = Duration::ZERO;
-    let (inputs, mut checkout) = match run_files.instructions.pass {
-        Some(_) => run_files.with_peer(|peer| {
-            let started = Instant::now();
-            let peer = TransferPeer { waits_for_space: true, ..peer };
-            let roots = roots_of(run_files, &peer)?;
-            waited = started.elapsed();
-            let peer = TransferPeer { waits_for_space: false, ..peer };
-            if let Some(setup) = setup {
-                let after = if setup.take.is_some() { None } else { roots.after };
-                let common = LinkAnswer { roots: Vec::from_iter(roots.roots.first().copied()), after, ..roots.clone() };
-                let pin = run_files.shared.store.pin()?;
-                let fetch = |roots| fetch(run_files, &peer, roots, false, &pin);
-                for_setup = Some((fetch(&roots)?, fetch(&common)?, pin));
-            }
-            let saved = roots
-                .checkpoint
-                .map(|saved| resuming::read_checkpoint(run_files, &peer, saved, outputs))
-                .transpose()?;
-            let Some((saved, unsaved)) = saved.flatten() else {
-                let is_first_try = Cell::new(true);
-                return check_out(&run_files.shared, root, outputs, peer.keepalive, |pin| {
-                    fetch(run_files, &peer, &roots, is_first_try.replace(false), pin)
-                });
-            };
-            let resume = |pin: &ObjectPin| {
-                fetch(run_files, &peer, &roots, false, pin)?.with_checkpoint(run_files, &peer, &saved, pin)
-            };
-            let (inputs, mut checkout) = check_out(&run_files.shared, root, outputs, peer.keepalive, resume)?;
-            // Restored files count as outputs, so that a job's outputs do not depend on which attempt wrote them.
-            run_files.checkpoints.iter().for_each(|path| checkout.count_as_output(path));
-            workspace.unsaved_outputs.get_or_init(|| unsaved);
-            Ok((inputs, checkout))
-        })?,
-        None if run_files.instructions.checkpoint.is_some() => {
-            return Err(io::Error::other(
-                "the job's checkpoint cannot be transferred to this worker, probably because a master runs an \
-                 earlier release",
-            ));
+    let (inputs, mut checkout) = run_files.with_peer(|peer| {
+        let peer = TransferPeer { waits_for_space: true, ..peer };
+        let roots = roots_of(run_files, &peer)?;
+        let peer = TransferPeer { waits_for_space: false, ..peer };
+        if let Some(setup) = setup {
+            let after = if setup.take.is_some() { None } else { roots.after };
+            let common = LinkAnswer { roots: Vec::from_iter(roots.roots.first().copied()), after, ..roots.clone() };
+            let pin = run_files.shared.store.pin()?;
+            let fetch = |roots| fetch(run_files, &peer, roots, false, &pin);
+            for_setup = Some((fetch(&roots)?, fetch(&common)?, pin));
         }
-        None if !run_files.datasets.is_empty() => {
-            return Err(io::Error::other(
-                "the job's datasets cannot be transferred to this worker, probably because a master runs an \
-                 earlier release",
-            ));
-        }
-        None => fetch_legacy_inputs(run_files, root, outputs)?,
-    };
+        let saved =
+            roots.checkpoint.map(|saved| resuming::read_checkpoint(run_files, &peer, saved, outputs)).transpose()?;
+        let Some((saved, unsaved)) = saved.flatten() else {
+            let is_first_try = Cell::new(true);
+            return check_out(&run_files.shared, root, outputs, peer.keepalive, |pin| {
+                fetch(run_files, &peer, &roots, is_first_try.replace(false), pin)
+            });
+        };
+        let resume = |pin: &ObjectPin| {
+            fetch(run_files, &peer, &roots, false, pin)?.with_checkpoint(run_files, &peer, &saved, pin)
+        };
+        let (inputs, mut checkout) = check_out(&run_files.shared, root, outputs, peer.keepalive, resume)?;
+        // Restored files count as outputs, so that a job's outputs do not depend on which attempt wrote them.
+        run_files.checkpoints.iter().for_each(|path| checkout.count_as_output(path));
+        workspace.unsaved_outputs.get_or_init(|| unsaved);
+        Ok((inputs, checkout))
+    })?;
     checkout.protect_read_only(super::outputs::is_merged(expected))?;
     if super::outputs::may_edit_inputs(expected, &checkout) {
         checkout.detect_replacements()?;
     }
     if !run_files.datasets.is_empty() {
-        waited +=
-            run_files.with_peer(|peer| super::datasets::provide(run_files, &peer, &inputs.datasets, workspace))?;
+        run_files.with_peer(|peer| super::datasets::provide(run_files, &peer, &inputs.datasets, workspace))?;
     }
     let dir = checkout.dir();
     let mut input = inputs.input.as_ref();
@@ -279,7 +252,7 @@ pub(super) fn prepare(
     let setup_files = workspace.setups.as_ref().and_then(|access| access.job_files.get());
     let is_in_setup = setup_files.is_some_and(|setup_files| setup_files.paths.contains(Path::new(DIRECTORY)));
     let watch = if run_files.instructions.after && !is_in_setup { OpenWatch::begin(dir.join(DIRECTORY)) } else { None };
-    Ok(PreparedInputs { checkout, params, waited, watch })
+    Ok(PreparedInputs { checkout, params, watch })
 }
 
 /// The roots of a run's inputs, from its assignment or else from its master.
@@ -424,10 +397,7 @@ pub(super) fn prefetch_own(run_files: &RunFiles, datasets: Vec<String>) -> io::R
 
 fn fetch_next(run_files: &RunFiles, peer: &TransferPeer<'_>, roots: &LinkAnswer) -> io::Result<()> {
     let datasets = match &roots.datasets {
-        Some(paths) if run_files.instructions.service == "shell" => super::datasets::parse_paths(paths),
-        // An older master does not say which of the next job's inputs are datasets. Datasets must stay out of the
-        // object store, so skip the prefetch if the current job has any.
-        None if !run_files.datasets.is_empty() => return Ok(()),
+        Some(paths) if run_files.is_command => super::datasets::parse_paths(paths),
         _ => Vec::new(),
     };
     let store = &run_files.shared.store;
@@ -445,38 +415,8 @@ fn fetch_next(run_files: &RunFiles, peer: &TransferPeer<'_>, roots: &LinkAnswer)
     own().try_for_each(|wanted| super::datasets::fetch(run_files, peer, wanted).map(drop))
 }
 
-/// Fetches inputs as plain files from an older master. The listing is requested even if the files are cached, so that
-/// the master checks every run's access.
-fn fetch_legacy_inputs(
-    run_files: &RunFiles,
-    root: &Path,
-    outputs: &[TreePath],
-) -> io::Result<(Arc<RunInputs>, Checkout)> {
-    let RunFiles { instructions, .. } = run_files;
-    let remote = run_files.remote();
-    let mut listing = FolderListing { version: Some(String::new()), ..FolderListing::default() };
-    if !is_optional(&instructions.set) {
-        listing = remote.list()?;
-        check_inputs(&listing)?;
-    }
-    let after = instructions.after.then(|| remote.in_folder(&instructions.folder));
-    let mut inherited = io::Cursor::new(vec![0; MAX_LINE_BYTES].into_boxed_slice());
-    after.as_ref().map_or(Ok(()), |folder| folder.download(AFTER_VERSION_FILE, 0, &mut inherited))?;
-    let inherited = Object::of(&inherited.get_ref()[..inherited.position() as usize]);
-    // The set name already includes the name of the user who owns it.
-    let set = if is_optional(&instructions.set) { "_" } else { &instructions.set };
-    let version = listing.version.clone().unwrap_or_else(mutirao_auth::nonce);
-    let plain = PlainInputs {
-        remote: &remote,
-        listing: &listing,
-        after: after.as_ref(),
-        folder_kind: FolderKind::Inputs,
-        outputs,
-    };
-    plain.prepare(&run_files.shared, run_files.scope, &format!("{set} {version} {inherited}"), root)
-}
-
-/// Creates an app instance's directory at `root`, with the app's inputs from `set`.
+/// Creates an app instance's directory at `root`, with the app's inputs from `set`. The master serves them as plain
+/// files, which are downloaded only if the store has no record of that set.
 pub(crate) fn check_out_app_inputs(
     shared: &SharedFiles,
     remote: &RemoteFolder,
@@ -484,62 +424,30 @@ pub(crate) fn check_out_app_inputs(
     set: &str,
     root: &Path,
 ) -> io::Result<Checkout> {
-    let plain = PlainInputs { remote, listing, after: None, folder_kind: FolderKind::App, outputs: &[] };
-    plain.prepare(shared, AccessScope::of("apps"), set, root).map(|(_, checkout)| checkout)
-}
-
-/// Inputs that a master serves as plain files.
-struct PlainInputs<'a> {
-    remote: &'a RemoteFolder,
-    listing: &'a FolderListing,
-    /// Where to download the outputs of the job's dependencies. `None` if the run gets none.
-    after: Option<&'a RemoteFolder>,
-    folder_kind: FolderKind,
-    /// The paths that the run is expected to write.
-    outputs: &'a [TreePath],
-}
-
-impl PlainInputs<'_> {
-    /// Creates the directory `root` with these inputs. `name` is their cache key: they are downloaded only if the store
-    /// has no record of that name.
-    fn prepare(
-        &self,
-        shared: &SharedFiles,
-        scope: AccessScope,
-        name: &str,
-        root: &Path,
-    ) -> io::Result<(Arc<RunInputs>, Checkout)> {
-        let SharedFiles { store, imports, .. } = shared;
-        let keepalive = &|| self.remote.sleep(Duration::ZERO);
-        let name = &scope.record_name(name);
-        let read = |roots: &[Object], pin: &ObjectPin| {
-            let inputs = shared.trees.get(name, keepalive, || {
-                let after = roots.get(1).map(|root| store.tree(&[*root], MAX_SELECTED)).transpose()?;
-                RunInputs::new(store.tree(&roots[..1], MAX_ENTRIES)?, after.as_ref(), &[])
-            })?;
-            pin.add(&inputs.objects);
-            store.check_presence(&inputs.objects).map(|()| inputs)
-        };
-        let fetch = |pin: &ObjectPin| {
-            imports.with_lock(name, keepalive, || {
-                if let Some(Ok(inputs)) = store.roots(name, "")?.map(|roots| read(&roots, pin)) {
-                    return Ok(inputs);
-                }
-                let mut writer = store.writer(scope, pin);
-                store.ensure_space(self.listing.files.values().copied().fold(0, u64::saturating_add))?;
-                let tree = self.remote.import(self.listing, self.folder_kind, &mut writer)?;
-                let mut roots = vec![writer.add_tree(&tree)?];
-                if let Some(folder) = self.after {
-                    let mut layout = folder.read(AFTER_FILE, 0, |bytes| bundle::read(bytes, &mut writer))?;
-                    layout.finish(store, &mut writer, keepalive)?;
-                    roots.push(writer.add_tree(&layout.select(&[])?)?);
-                }
-                writer.record(&[Folder { set: name.clone(), folder: String::new(), roots: roots.clone() }])?;
-                // Release the record immediately, because no job will ever refer to it.
-                store.release(std::slice::from_ref(name))?;
-                read(&roots, pin)
-            })
-        };
-        check_out(shared, root, self.outputs, keepalive, fetch)
-    }
+    let SharedFiles { store, imports, .. } = shared;
+    let scope = AccessScope::of("apps");
+    let keepalive = &|| remote.sleep(Duration::ZERO);
+    let name = &scope.record_name(set);
+    let read = |roots: &[Object], pin: &ObjectPin| {
+        let inputs =
+            shared.trees.get(name, keepalive, || RunInputs::new(store.tree(roots, MAX_ENTRIES)?, None, &[]))?;
+        pin.add(&inputs.objects);
+        store.check_presence(&inputs.objects).map(|()| inputs)
+    };
+    let fetch = |pin: &ObjectPin| {
+        imports.with_lock(name, keepalive, || {
+            if let Some(Ok(inputs)) = store.roots(name, "")?.map(|roots| read(&roots, pin)) {
+                return Ok(inputs);
+            }
+            let mut writer = store.writer(scope, pin);
+            store.ensure_space(listing.files.values().copied().fold(0, u64::saturating_add))?;
+            let tree = remote.import(listing, FolderKind::App, &mut writer)?;
+            let roots = vec![writer.add_tree(&tree)?];
+            writer.record(&[Folder { set: name.clone(), folder: String::new(), roots: roots.clone() }])?;
+            // Release the record immediately, because no job will ever refer to it.
+            store.release(std::slice::from_ref(name))?;
+            read(&roots, pin)
+        })
+    };
+    check_out(shared, root, &[], keepalive, fetch).map(|(_, checkout)| checkout)
 }

@@ -28,7 +28,6 @@ use meter::{TrafficMeter, TransferPhase};
 use mutirao_auth::nonce;
 use mutirao_files::attached::OutputsSummary;
 use mutirao_files::link::{LinkPool, LinkRequest, ObjectSink, TransferLink, TransferPeer};
-use mutirao_files::sets::RemoteFolder;
 use mutirao_files::store::AccessScope;
 use mutirao_files::unread::OpenWatch;
 use mutirao_files::worker::Checkout;
@@ -42,21 +41,15 @@ use mutirao_state_machine::{Input, LinkId, Outcome, Run, RunId};
 use mutirao_transport::Certificates;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::files::{FileInstructions, PARAMS_FILE, SINGLE_USE_SUFFIX, shared_set_of};
+use mutirao_wire::files::{FileInstructions, SINGLE_USE_SUFFIX, shared_set_of};
 use mutirao_wire::slots::{CIRCLE_METHOD, FILES_OUT_OF_REACH, ISOLATED_METHOD};
 use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::{Address, JobOrder, Json, ServiceName};
 
 use crate::{SharedFiles, TransferState, Transfers};
 
-/// The timeout for connecting to a guest job's borrower, which never answers if it is behind a firewall.
-const BORROWER_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How long a job stays on a worker with a full disk before it is returned to a master of an earlier release, which may
-/// reassign it to the same worker immediately.
-const DISK_FULL_DELAY: Duration = Duration::from_secs(2);
-
-/// The same for a worker that has run out of open files or threads, with a master of any release.
+/// How long a job stays on a worker that has run out of open files or threads before it is returned to its master,
+/// which may reassign it to the same worker immediately.
 const EXHAUSTION_DELAY: Duration = Duration::from_secs(5);
 
 /// The maximum number of threads that prefetch the inputs of upcoming jobs.
@@ -65,12 +58,14 @@ const MAX_PREFETCHING: usize = 64;
 /// Everything needed to fetch and deliver the files of one attempt.
 struct RunFiles {
     shared: Arc<SharedFiles>,
-    instructions: FileInstructions,
+    instructions: Arc<FileInstructions>,
+    /// Whether the job's service is `shell`.
+    is_command: bool,
     /// The paths of the checkpoint in the directory of the run.
     checkpoints: Vec<TreePath>,
     /// The root of the checkpoint that the attempt was given to resume from.
     first_checkpoint: OnceLock<mutirao_files::Object>,
-    /// The worker's own master or, for a guest job without a transfer token, the borrower.
+    /// The worker's own master, which also relays the files of a guest job.
     master: Address,
     tls: Option<Certificates>,
     pool: Arc<LinkPool>,
@@ -91,13 +86,8 @@ struct RunFiles {
 }
 
 impl RunFiles {
-    /// Whether transfers are reported to the master. If not, the master counts fetching towards the time limit.
-    fn reports_traffic(&self) -> bool {
-        self.instructions.traffic && self.instructions.pass.is_some()
-    }
-
     fn is_guest(&self) -> bool {
-        self.instructions.master.is_some()
+        self.instructions.scope.is_some()
     }
 
     fn is_stopped(&self) -> bool {
@@ -111,10 +101,10 @@ impl RunFiles {
 
     /// Runs `work` with a handle for the master that issued the transfer token.
     fn with_peer<T>(&self, work: impl FnOnce(TransferPeer<'_>) -> io::Result<T>) -> io::Result<T> {
-        let token = self.instructions.pass.as_deref().unwrap_or_default();
+        let token = &self.instructions.pass;
         let connect =
             |_| TransferLink::open(&self.master, self.tls.as_ref(), STALL_TIMEOUT, &format!("File-Pass: {token}\r\n"));
-        let template = LinkRequest { token: self.instructions.pass.clone(), ..LinkRequest::default() };
+        let template = LinkRequest { token: Some(token.clone()), ..LinkRequest::default() };
         let timeout = match self.grace_policy {
             GracePolicy::Growing if !self.is_guest() => MAX_GRACE,
             // How long to keep retrying may depend on how long the job has run. A guest that has only just started
@@ -134,32 +124,12 @@ impl RunFiles {
         })
     }
 
-    /// A handle for transferring the run's files by name over HTTP, for a master or lender of an earlier release.
-    fn remote(&self) -> RemoteFolder {
-        let mut remote = RemoteFolder::for_node(
-            self.master.clone(),
-            self.tls.clone(),
-            &self.instructions.set,
-            self.instructions.ticket.clone(),
-        );
-        remote.stop = self.stop.clone();
-        // For a guest, the remote is the borrower, which may be unreachable from this worker. So do not retry unless a
-        // connection to it has succeeded.
-        remote.is_known = (!self.is_guest()).into();
-        if self.is_guest() {
-            remote.timeout = BORROWER_CONNECT_TIMEOUT;
-        }
-        remote
-    }
-
     /// The outcome of a run that cannot get its inputs. A guest job goes back to its master, whose own workers may be
     /// able to run it.
     fn failure(&self, error: &io::Error) -> Outcome {
         let (cause, words) = match error.kind() {
             ErrorKind::StorageFull => (Cause::DiskFull, DISK_IS_FULL),
-            _ if self.is_guest() && (is_transient(error) || self.instructions.pass.is_none()) => {
-                (Cause::FilesOutOfReach, FILES_OUT_OF_REACH)
-            }
+            _ if self.is_guest() && is_transient(error) => (Cause::FilesOutOfReach, FILES_OUT_OF_REACH),
             _ => return failure(error),
         };
         self.shared.mailbox.report_cause(self.run, cause);
@@ -187,52 +157,35 @@ pub(crate) struct FileRunEntry {
 impl Transfers<'_> {
     /// Starts `run` if it has file instructions, and returns `None`. Otherwise returns it for the caller to start.
     pub fn start_with_files(&mut self, run: Run) -> Option<Run> {
-        let Some((instructions, params)) =
-            run.attempt.as_ref().and_then(|_| FileInstructions::from_params(&run.service, &run.params))
-        else {
-            return Some(run);
-        };
-        let (Some(service), Some((own, link))) =
-            (ServiceName::new(&instructions.service), self.host.view().current_master())
-        else {
-            return Some(run);
-        };
+        let (Some(instructions), Some(_)) = (run.files.clone(), &run.attempt) else { return Some(run) };
+        let Some((master, link)) = self.host.view().current_master() else { return Some(run) };
+        let master = master.clone();
         let id = run.run;
-        let Some(params) = params else {
-            let detail = format!("PARAMS is too long for a job with files; upload it as {PARAMS_FILE}");
-            self.host.defer(Input::Finished { run: id, outcome: Failure::refused(detail).into() });
-            return None;
-        };
-        let borrower = instructions
-            .master
-            .as_deref()
-            .filter(|_| instructions.pass.is_none())
-            .and_then(|it| borrower_address(it, own));
-        let master = borrower.unwrap_or_else(|| own.clone());
+        let is_command = run.service.as_str() == "shell";
+        let set = instructions.set.as_str();
+        let scope = instructions.scope.as_ref().map(ToString::to_string);
         let mut workspace = Workspace::new(self.files.scratch.join(nonce()), instructions.max_bytes);
-        // Older releases do not send the owner. Use the set instead, since no two users share one.
+        // The owner is absent if the master has found no setup in the parameters. No two users share a set either.
         let user = || {
             instructions
                 .owner
                 .as_ref()
-                .map_or_else(|| format_stable("Err(%)", &[&instructions.set]), |owner| format_stable("Ok(%)", &[owner]))
+                .map_or_else(|| format_stable("Err(%)", &[&set.to_owned()]), |owner| format_stable("Ok(%)", &[owner]))
         };
-        let owner =
-            |method: &ServiceName| format_stable("(%, %, %, %)", &[&master, &instructions.scope, method, &user()]).0;
+        let owner = |method: &ServiceName| format_stable("(%, %, %, %)", &[&master, &scope, method, &user()]).0;
         // A speculative attempt duplicates a job that is running on a borrowed slot. In the job's own lab, it shares
         // the installed environment of its user's ordinary jobs.
-        let is_speculative = run.method.as_str() == ISOLATED_METHOD && instructions.master.is_none();
+        let is_speculative = run.method.as_str() == ISOLATED_METHOD && scope.is_none();
         let installer = if is_speculative { &ServiceName::run() } else { &run.method };
-        let spec =
-            Arc::new(if service.as_str() == "shell" { CommandSpec::parse(&params) } else { CommandSpec::default() });
-        workspace.is_guest = instructions.scope.is_some() || instructions.master.is_some();
-        workspace.command = Some((params.clone(), Arc::clone(&spec)));
+        let spec = Arc::new(if is_command { CommandSpec::parse(&run.params) } else { CommandSpec::default() });
+        workspace.is_guest = scope.is_some();
+        workspace.command = Some((run.params.clone(), Arc::clone(&spec)));
         let environment =
             spec.conda.as_ref().map(|conda| JobCondaEnv::new(conda, installer.as_str(), owner(installer)));
         workspace.setups = (spec.setup.is_some() || environment.is_some()).then(|| SetupAccess {
             setups: Arc::clone(&self.files.shared.setups),
             owner: owner(&run.method),
-            run: shared_set_of(&instructions.set).to_owned(),
+            run: shared_set_of(set).to_owned(),
             spec: Arc::clone(&spec),
             job_files: OnceLock::new(),
             environment,
@@ -241,7 +194,7 @@ impl Transfers<'_> {
         workspace.ready_setup = prepared.as_ref().map(|lease| lease.number);
         let has_directory = instructions.has_directory() && prepared.is_none();
         let checkpoints = resuming::checkpoint_paths(&instructions, &spec);
-        if let Some(asked) = instructions.stop_within_ms.map(Duration::from_millis) {
+        if let Some(asked) = instructions.stop_within {
             let checkpoint = Some(setups::to_paths(&checkpoints)).filter(|paths: &Vec<_>| !paths.is_empty());
             // A speculative attempt duplicates an attempt that is running on a borrowed slot. It starts from that
             // attempt's checkpoint but saves none, because the original keeps saving its own.
@@ -258,18 +211,17 @@ impl Transfers<'_> {
         // sandboxed process could then watch the next job that gets the directory.
         let is_watched = run.method != ServiceName::run() && spec.resident.as_ref().is_some_and(|it| !it.has_outputs);
         let run_files = Arc::new(RunFiles {
-            is_dir_reusable: !is_watched && !instructions.set.ends_with(SINGLE_USE_SUFFIX),
+            is_dir_reusable: !is_watched && !set.ends_with(SINGLE_USE_SUFFIX),
             checkpoints,
             run: id,
-            ..self.run_files(instructions, &spec, (master, link), stop)
+            ..self.run_files(&instructions, (is_command, &spec), (master, link), stop)
         });
         if spec.inherited.is_some() {
             let run_files = Arc::clone(&run_files);
             workspace.set_variables_source(move || Ok(run_files.with_peer(|peer| peer.variables())?.variables));
         }
         let expected = if has_directory { outputs::expected_outputs(&spec) } else { Vec::new() };
-        let asks_later =
-            prepared.is_none() && service.as_str() == "shell" && run_files.confirm_after_setup(&spec, &workspace);
+        let asks_later = prepared.is_none() && is_command && run_files.confirm_after_setup(&spec, &workspace);
         let entry = FileRunEntry {
             run_files: Arc::clone(&run_files),
             workspace: Arc::clone(&workspace),
@@ -283,7 +235,6 @@ impl Transfers<'_> {
         };
         self.files.runs.insert(id, entry);
         self.enable_peeking(&run_files);
-        let run = Run { service, params, ..run };
         if !has_directory {
             if asks_later {
                 run_files.wait.mark_preparing();
@@ -294,8 +245,7 @@ impl Transfers<'_> {
             self.run_with_files(run, None);
             return None;
         }
-        let begun = self.now;
-        self.files.mark_used(begun);
+        self.files.mark_used(self.now);
         self.schedule_transfer_poll();
         run_files.meter.begin(TransferPhase::Fetching);
         let fetch = move || {
@@ -316,21 +266,14 @@ impl Transfers<'_> {
                     run_files.shared.mailbox.report_cause(id, Cause::HandedBack);
                     return Failure::broken(limits::explain_exhaustion(&exhausted)).into();
                 }
-                if error.kind() == ErrorKind::StorageFull && run_files.instructions.pass.is_none() {
-                    let _ = run_files.stop.recv_timeout(DISK_FULL_DELAY);
-                }
                 run_files.failure(&error)
             }))
         };
         self.spawn_blocking(fetch, move |transfers, fetched| match fetched.unwrap_or_else(|it| Err(failure(&it))) {
-            Ok(inputs::PreparedInputs { checkout, params, waited, watch }) => {
+            Ok(inputs::PreparedInputs { checkout, params, watch }) => {
                 if let Some(entry) = transfers.files.runs.get_mut(&id) {
                     entry.watch = watch;
                     entry.run_files.meter.begin(TransferPhase::Running);
-                    if !entry.run_files.reports_traffic() {
-                        let spent = transfers.now.since(begun).saturating_sub(waited);
-                        entry.workspace.input_fetch_time.get_or_init(|| spent);
-                    }
                 }
                 transfers.run_with_files(Run { params: params.unwrap_or(run.params), ..run }, Some(checkout));
             }
@@ -342,19 +285,21 @@ impl Transfers<'_> {
     /// What is needed to fetch a job's inputs from `master`, with whom this worker has the session `link`.
     fn run_files(
         &mut self,
-        instructions: FileInstructions,
-        spec: &CommandSpec,
+        instructions: &Arc<FileInstructions>,
+        (is_command, spec): (bool, &CommandSpec),
         (master, link): (Address, Option<LinkId>),
         stop: Receiver<()>,
     ) -> RunFiles {
+        let borrower = instructions.scope.as_ref().map(ToString::to_string);
         RunFiles {
             is_dir_reusable: false,
             shared: Arc::clone(&self.files.shared),
-            scope: AccessScope::of(&format_stable("% %", &[&master, &instructions.scope]).0),
+            scope: AccessScope::of(&format_stable("% %", &[&master, &borrower]).0),
             datasets: datasets::parse_paths(&spec.datasets),
             pool: self.files.pool_to(&master),
             tls: self.host.tls_for_link(link),
-            instructions,
+            instructions: Arc::clone(instructions),
+            is_command,
             checkpoints: Vec::new(),
             first_checkpoint: OnceLock::new(),
             master,
@@ -369,15 +314,16 @@ impl Transfers<'_> {
 
     /// Fetches the inputs of a job that was sent ahead into the cache, if it has any besides those of its batch.
     pub fn prefetch_inputs(&mut self, order: &JobOrder) {
-        let Some((instructions, Some(params))) = FileInstructions::from_params(&order.service, &order.params) else {
-            return;
-        };
-        let has_own = instructions.has_directory() && shared_set_of(&instructions.set) != instructions.set;
+        let Some(instructions) = &order.files else { return };
+        let set = instructions.set.as_str();
         let master = self.host.view().current_master().map(|(master, link)| (master.clone(), link));
-        if let (Some(master), true) = (master, has_own && instructions.pass.is_some()) {
-            let spec =
-                if instructions.service == "shell" { CommandSpec::parse(&params) } else { CommandSpec::default() };
-            let run_files = self.run_files(instructions, &spec, master, crossbeam_channel::never());
+        if let Some(master) = master
+            && instructions.has_directory()
+            && shared_set_of(set) != set
+        {
+            let is_command = order.service.as_str() == "shell";
+            let spec = if is_command { CommandSpec::parse(&order.params) } else { CommandSpec::default() };
+            let run_files = self.run_files(instructions, (is_command, &spec), master, crossbeam_channel::never());
             self.spawn_prefetch(move || inputs::prefetch_own(&run_files, spec.datasets));
         }
     }
@@ -401,8 +347,7 @@ impl Transfers<'_> {
                     .into(),
             );
         }
-        let has_next = entry.run_files.instructions.next && entry.checkout.is_some();
-        if has_next && entry.run_files.instructions.pass.is_some() {
+        if entry.run_files.instructions.next && entry.checkout.is_some() {
             let run_files = Arc::clone(&entry.run_files);
             self.spawn_prefetch(move || inputs::prefetch(&run_files));
         }
@@ -455,7 +400,7 @@ impl Transfers<'_> {
             if is_unread && let Outcome::Ok(result) = &mut outcome {
                 OutputsSummary::record_unread(result);
             }
-            if run_files.check_running().is_err() && run_files.instructions.pass.is_some() && workspace.is_used() {
+            if run_files.check_running().is_err() && workspace.is_used() {
                 stopped::deliver(run_files, workspace, checkout, unsent);
                 return Ok(outcome);
             }
@@ -473,7 +418,6 @@ impl TransferState {
     pub fn stop_transfers(&mut self, run: RunId) {
         if let Some(FileRunEntry { stop_sender, run_files, workspace, unsent, .. }) = self.runs.get_mut(&run)
             && stop_sender.take().is_some()
-            && run_files.instructions.pass.is_some()
             && (run_files.instructions.has_directory() || workspace.is_used())
         {
             stopped::announce_pending_upload(Arc::clone(run_files), Arc::downgrade(unsent));
@@ -496,14 +440,6 @@ fn release_checkout(RunFiles { shared, is_dir_reusable, .. }: &RunFiles, checkou
         shared.spares.recycle(checkout, shared.max_spare_bytes()?);
     }
     Ok(())
-}
-
-/// The address at which this worker reaches the master of a guest job. `owner` is the lender's address. A loopback
-/// `address` means the lender's machine, so its host is replaced with that of `owner`.
-fn borrower_address(address: &str, owner: &Address) -> Option<Address> {
-    let address: Address = address.parse().ok()?;
-    let is_at_lender = address.is_loopback() && !owner.is_loopback();
-    Some(if is_at_lender { Address { host: owner.host.clone(), ..address } } else { address })
 }
 
 fn failure(error: &io::Error) -> Outcome {

@@ -4,23 +4,20 @@
 //! wanted.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::time::{Duration, Instant};
 
 use mutirao_files::attached::{self, OutputsSummary, Replacements};
 use mutirao_files::link::TransferPeer;
 use mutirao_files::local::is_noexec;
-use mutirao_files::sets::{FolderKind, PackedTree};
 use mutirao_files::store::Folder;
 use mutirao_files::worker::{Checkout, RunOutputs};
-use mutirao_files::{TreeNode, TreePath, is_transient, listing, refused};
+use mutirao_files::{TreePath, listing, refused};
 use mutirao_service::{JobProject, Workspace};
 use mutirao_state_machine::Outcome;
 use mutirao_store::files::{DATASETS, FILES, SETUPS};
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::files::{
-    FILE_NAME_FORM, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE,
-};
+use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{Json, MAX_JSON_BYTES, Stream};
 use serde_json::Value;
 
@@ -98,11 +95,6 @@ pub(super) fn deliver(
             *result = Json::trusted(RESULT_IN_FILE);
         }
     }
-    let archive_bytes = match run_files.instructions.pass {
-        None if workspace.files().is_some() => Some(drop_unsupported(run_files, &mut outputs)?),
-        None => Some(None),
-        Some(_) => None,
-    };
     if !outputs.left_behind.is_empty() {
         report_skipped(&outputs.left_behind, workspace, outcome)?;
     }
@@ -117,12 +109,10 @@ pub(super) fn deliver(
     {
         checkout.add_deleted(&mut outputs, &list)?;
     }
-    let is_command =
-        run_files.instructions.service == "shell" && workspace.files().is_some() && outputs.refusals.is_empty();
+    let is_command = run_files.is_command && workspace.files().is_some() && outputs.refusals.is_empty();
     let started = Instant::now();
-    match (archive_bytes, outcome) {
-        (Some(archive_bytes), _) => send_plain(run_files, &mut outputs, archive_bytes)?,
-        (None, Outcome::Ok(result)) if is_command => {
+    match outcome {
+        Outcome::Ok(result) if is_command => {
             send(run_files, &mut outputs, Some((result, count, checkout.bytes)))?;
             if is_merged {
                 OutputsSummary::record_changes(result, &deleted, outputs.directory_with_mode.as_ref());
@@ -136,7 +126,7 @@ pub(super) fn deliver(
                 OutputsSummary::record_new_modes(result, &outputs.with_new_mode);
             }
         }
-        (None, _) => send(run_files, &mut outputs, None)?,
+        _ => send(run_files, &mut outputs, None)?,
     }
     super::cache::cache_outputs(run_files, &outputs.local, started.elapsed());
     if outputs.refusals.is_empty() { Ok(()) } else { Err(refused(join_truncated(&outputs.refusals, "; "))) }
@@ -259,57 +249,6 @@ fn send(
         Some(bytes) => super::overlap::deliver(run_files, peer, bytes.saturating_add(tree.bytes()), is_small, put),
         None => put(peer),
     })
-}
-
-/// Removes the outputs that an older master does not support. Returns that master's maximum archive size.
-fn drop_unsupported(run_files: &RunFiles, outputs: &mut RunOutputs) -> io::Result<Option<u64>> {
-    if !PackedTree::new(&outputs.tree, FolderKind::Outputs, None).map(|it| it.has_archives || it.has_executables)? {
-        return Ok(None);
-    }
-    let archive_bytes = run_files.remote().in_folder(&run_files.instructions.folder).list()?.max_bytes;
-    outputs.tree = outputs.tree.without_links()?;
-    for name in PackedTree::new(&outputs.tree, FolderKind::Outputs, archive_bytes)?.omitted {
-        let is_empty = outputs.tree.descendants(&name).next().is_none();
-        match outputs.tree.remove(&name) {
-            Some(TreeNode::File(_)) if name.depth() == 1 && archive_bytes.is_none() => {
-                outputs.refusals.push(format!(
-                    "the job wrote too many files, or the name {name:?} is invalid; expected {FILE_NAME_FORM}"
-                ));
-            }
-            Some(TreeNode::Directory(_)) if is_empty => {}
-            Some(TreeNode::Directory(_)) => outputs.left_behind.push(format!("{name}/")),
-            Some(_) => outputs.left_behind.push(name.to_string()),
-            None => {}
-        }
-    }
-    Ok(archive_bytes)
-}
-
-fn send_plain(run_files: &RunFiles, outputs: &mut RunOutputs, archive_bytes: Option<u64>) -> io::Result<()> {
-    let remote = run_files.remote().in_folder(&run_files.instructions.folder);
-    // If the job wrote a file with the name of one of the worker's own outputs, such as `stdout`, the two can only be
-    // kept apart in an archive. Ask the master for its size limit.
-    let has_name_clash =
-        attached::INTERNAL_OUTPUTS.iter().any(|plain| outputs.tree.get(&attached::hidden_name(plain)).is_some());
-    let archive_bytes = if has_name_clash { remote.list()?.max_bytes } else { archive_bytes };
-    let packed = PackedTree::new(&outputs.tree, FolderKind::Outputs, archive_bytes)?;
-    outputs.refusals.extend(packed.omitted.iter().map(|name| {
-        format!(
-            "the output {name:?} is lost: the master's version is too old to store it; upgrade that \
-                 master"
-        )
-    }));
-    for (name, file) in &packed.files {
-        loop {
-            match remote.upload(name, &mut file.open(&outputs.local), false) {
-                Err(error) if error.kind() == ErrorKind::StorageFull => remote.sleep(Duration::from_secs(1))?,
-                Err(error) if is_transient(&error) => return Err(error),
-                Err(error) => break outputs.refusals.push(format!("the output {name:?} is lost: {error}")),
-                Ok(()) => break,
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Lists the skipped outputs in a command's result. The list goes into a file instead if the result would be too large,

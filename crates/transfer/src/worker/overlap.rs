@@ -40,11 +40,11 @@ pub(super) fn deliver(
     is_small: bool,
     put: impl FnOnce(TransferPeer<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    if is_small && run_files.reports_traffic() {
+    if is_small {
         release_slots(run_files, disk_bytes);
     }
     // During a long upload a guest keeps its slots, so that its lender can end that upload by preempting it.
-    if is_small || run_files.is_guest() || !run_files.reports_traffic() {
+    if is_small || run_files.is_guest() {
         return put(peer);
     }
     let busy = run_files.started_at.elapsed();

@@ -1,13 +1,13 @@
 //! Lets a master read the files of running jobs. While jobs with private directories run, the worker keeps one idle
 //! (parked) connection to the master, and answers `LOOK` requests on it. No connection is opened for short jobs.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::thread;
 use std::time::Duration;
 
+use mutirao_files::STALL_TIMEOUT;
 use mutirao_files::link::{LinkAction, LinkAnswer, LinkRequest, TransferLink};
-use mutirao_files::{RECONNECT_TIMEOUT, STALL_TIMEOUT};
-use mutirao_wire::Address;
+use mutirao_wire::{Address, ServerId};
 
 use super::{FileRunEntry, RunFiles};
 use crate::{TransferMailbox, Transfers};
@@ -18,7 +18,7 @@ const PARK_DELAY: Duration = Duration::from_millis(500);
 impl Transfers<'_> {
     /// Starts the thread that serves peek requests from this run's master, unless it is already running.
     pub(super) fn enable_peeking(&mut self, RunFiles { master, instructions, .. }: &RunFiles) {
-        if instructions.pass.is_none() || !instructions.has_directory() || self.files.parked_at.contains(master) {
+        if !instructions.has_directory() || self.files.parked_at.contains(master) {
             return;
         }
         let mailbox = self.files.shared.mailbox.clone();
@@ -31,11 +31,7 @@ impl Transfers<'_> {
     /// The runs whose directories `master` may read, oldest first.
     fn runs_visible_to(&self, master: &Address) -> impl Iterator<Item = &FileRunEntry> {
         self.files.runs.values().filter(move |run| {
-            let order = &run.run_files.instructions;
-            run.stop_sender.is_some()
-                && run.run_files.master == *master
-                && order.pass.is_some()
-                && order.has_directory()
+            run.stop_sender.is_some() && run.run_files.master == *master && run.run_files.instructions.has_directory()
         })
     }
 }
@@ -54,16 +50,13 @@ fn keep_parked(mailbox: &dyn TransferMailbox, master: &Address) -> io::Result<()
             }
             oldest
         })?;
-        let Some((Some(token), tls, started)) = oldest else { return Ok(()) };
+        let Some((token, tls, started)) = oldest else { return Ok(()) };
         if started.elapsed() < PARK_DELAY {
             continue;
         }
         let link = TransferLink::open(master, tls.as_ref(), STALL_TIMEOUT, &format!("File-Pass: {token}\r\n"));
-        let served = link.and_then(|link| serve(mailbox, master, link, token));
-        if served.is_err_and(|error| error.kind() == ErrorKind::InvalidInput) {
-            // The master is too old to support peeking.
-            thread::sleep(RECONNECT_TIMEOUT);
-        }
+        // However the link has ended, the next round opens a new one if a run is left.
+        let _: io::Result<()> = link.and_then(|link| serve(mailbox, master, link, token));
     }
 }
 
@@ -77,7 +70,9 @@ fn serve(mailbox: &dyn TransferMailbox, master: &Address, mut link: TransferLink
         let master = master.clone();
         let (dir, peek) = mailbox.query(move |transfers| {
             let is_requested = |run: &&FileRunEntry| {
-                run.run_files.instructions.folder == peek.folder && run.run_files.instructions.scope == peek.borrower
+                let instructions = &run.run_files.instructions;
+                instructions.folder == peek.folder
+                    && instructions.scope.as_ref().map(ServerId::as_str) == peek.borrower.as_deref()
             };
             let run = transfers.runs_visible_to(&master).find(is_requested);
             (run.and_then(|run| Some(run.checkout.as_ref()?.dir())), peek)

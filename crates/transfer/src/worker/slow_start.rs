@@ -66,7 +66,7 @@ impl RunFiles {
         // In the job's own lab, only installing a conda or Python environment may be interrupted, not a setup that the
         // user has written.
         let installs = spec.conda.is_some() || spec.resident.is_some();
-        if !self.instructions.preparing || !(self.is_guest() || installs) {
+        if workspace.setups.is_none() || !(self.is_guest() || installs) {
             return false;
         }
         let run_files = Arc::clone(self);
@@ -99,7 +99,7 @@ impl Transfers<'_> {
     }
 
     fn report_traffic(&mut self) {
-        let runs = self.files.runs.values().filter(|run| run.stop_sender.is_some() && run.run_files.reports_traffic());
+        let runs = self.files.runs.values().filter(|run| run.stop_sender.is_some());
         for run_files in Vec::from_iter(runs.map(|run| Arc::clone(&run.run_files))) {
             let (traffic, is_active) = run_files.meter.poll();
             if is_active {
@@ -115,13 +115,7 @@ impl Transfers<'_> {
     pub fn report_slow_inputs(&mut self) {
         self.files.check_inputs_at = Time::FAR;
         self.report_traffic();
-        // A master of an earlier release issues no transfer token, and never takes a job back.
-        let runs = self
-            .files
-            .runs
-            .values()
-            .map(|run| &run.run_files)
-            .filter(|run_files| run_files.instructions.pass.is_some());
+        let runs = self.files.runs.values().map(|run| &run.run_files);
         let waiting = runs.filter_map(|run_files| {
             Some(run_files.wait.poll()?.then(|| run_files.progress(run_files.wait.status_text())))
         });

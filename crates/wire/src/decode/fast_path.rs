@@ -16,6 +16,7 @@ use std::time::Duration;
 use memchr::memchr2;
 
 use crate::declaration::codecs::ms;
+use crate::declaration::declare::FieldValue;
 use crate::declaration::scan::{plain_prefix_len, value_length};
 use crate::{
     Attempt, Body, Call, DEFAULT_CALL, DEFAULT_PRIORITY, JobId, JobOrder, Json, MAX_ATTEMPTS, MAX_CALL, MAX_DELAY,
@@ -165,6 +166,7 @@ fn assignment(mut line: TextCursor<'_>) -> Option<JobOrder> {
         "PARAMS" => params = line.json();
         "TIMEOUT_MS" => timeout = line.number(0, ms(crate::MAX_JOB_TIME));
         "OUTPUT" => output = line.flag();
+        "FILES" => files = line.json().and_then(FieldValue::read_json);
     }
     line.0.is_empty().then_some(())?;
     Some(JobOrder {
@@ -175,6 +177,7 @@ fn assignment(mut line: TextCursor<'_>) -> Option<JobOrder> {
         params: Json::from_single_line(params.unwrap_or("null")),
         timeout: Duration::from_millis(timeout?),
         output: Watch::of(output.unwrap_or_default(), false),
+        files,
     })
 }
 
@@ -341,8 +344,11 @@ mod tests {
             params: Json::null(),
             timeout: crate::MAX_JOB_TIME,
             output: Watch::No,
+            files: None,
         };
+        let files = crate::files::FileInstructions::new(order.service.clone(), "f".into(), 1, "p".into());
         for body in [
+            Body::Job(Arc::new(JobOrder { files: Some(Arc::new(files)), ..order.clone() })),
             Body::Job(Arc::new(JobOrder { call: true, output: Watch::Text, ..order.clone() })),
             Body::Job(Arc::new(order)),
             Body::StatusAck(Box::new(StatusAck { worker: None, attempt: Some(attempt.clone()) })),

@@ -472,6 +472,7 @@ mod tests {
             params: Json::null(),
             timeout: Duration::from_secs(1),
             output: Watch::Text,
+            files: None,
         }));
         for body in [alive(), welcome(), command, status(Some(attempt())), ack(), alive()] {
             let (speaker, hearer) =

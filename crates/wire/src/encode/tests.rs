@@ -434,8 +434,13 @@ fn farm_body() -> impl Strategy<Value = Body> {
             terms: terms.map(Box::new),
         },
     );
-    let order = (attempt(), (any::<bool>(), watch()), service_name(), service_name(), json(), millis()).prop_map(
-        |(attempt, (call, output), service, method, params, timeout)| JobOrder {
+    let files =
+        (service_name(), name(), of(server_id()), of(millis())).prop_map(|(set, folder, scope, stop_within)| {
+            let required = files::FileInstructions::new(set, folder, 1 << 30, "pass".to_owned());
+            std::sync::Arc::new(files::FileInstructions { scope, stop_within, ..required })
+        });
+    let order = (attempt(), (any::<bool>(), watch()), service_name(), service_name(), json(), millis(), of(files))
+        .prop_map(|(attempt, (call, output), service, method, params, timeout, files)| JobOrder {
             attempt,
             call,
             service,
@@ -443,8 +448,8 @@ fn farm_body() -> impl Strategy<Value = Body> {
             params,
             timeout,
             output,
-        },
-    );
+            files,
+        });
     prop_oneof![
         of(server_id()).prop_map(|after| Body::Workers { after }),
         (server_id(), vec(worker_view(), 0..3), any::<bool>()).prop_map(|(server_id, workers, more)| {

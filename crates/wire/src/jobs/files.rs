@@ -6,10 +6,14 @@
 //! A job refers to a file *set*. A set has the folder [`INPUTS`], and one output folder per attempt.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Attempt, JobId, JobOrder, JobView, Json, MAX_JSON_BYTES, ServiceName};
+use crate::declaration::declare::{Codec, FieldValue, PlainCodec, Sparse, codec, declare};
+use crate::declaration::parts::FieldError;
+use crate::{Attempt, JobId, JobOrder, JobView, MAX_LINE_BYTES, ServerId, SetName};
 
 /// The folder that clients upload to.
 pub const INPUTS: &str = "in";
@@ -24,12 +28,6 @@ pub const EXECUTABLES: &str = ".mutirao-executables";
 pub const SINGLE_USE_SUFFIX: &str = "-once";
 /// The name prefix of a file set with an app's inputs. The set holds a single archive, whose hash completes the name.
 pub const APP_SET_PREFIX: &str = "mutirao-service-";
-/// The name of a virtual file in an attempt's folder. A worker downloads it to get the outputs of the job's
-/// dependencies.
-pub const AFTER_FILE: &str = ".mutirao-after";
-/// The name of a virtual file that gives a worker an identifier of the dependencies' outputs. Two jobs have the same
-/// identifier only if they get the same outputs.
-pub const AFTER_VERSION_FILE: &str = ".mutirao-after-version";
 /// The input that a command reads as its standard input.
 pub const STDIN_FILE: &str = "stdin";
 /// The input file that holds a job's parameters when they are sent as a file instead of in `PARAMS`.
@@ -60,11 +58,6 @@ pub const MAX_FILES: usize = 1000;
 pub const MAX_TREE_ENTRIES: usize = 100_000;
 /// The format that [`is_file_name`] accepts, for error messages.
 pub const FILE_NAME_FORM: &str = "a file name of 1 to 180 bytes, without slashes and control characters";
-
-/// The pseudo-service in assignments with files. No worker offers it, so a worker without file support fails the
-/// attempt instead of running it without its files.
-pub const WRAPPER_SERVICE: &str = "with-files";
-const WRAPPED_PREFIX: &str = r#"{"with-files":"#;
 
 /// Whether `name` cannot escape its directory, and is short enough to be combined with its folder's name.
 pub fn is_file_name(name: &str) -> bool {
@@ -137,175 +130,124 @@ pub struct FolderListing {
     pub files: BTreeMap<String, u64>,
     /// Unfinished uploads.
     pub partial: BTreeMap<String, u64>,
-    /// A version that changes whenever a complete file does. Absent for an empty folder, and in answers from release
-    /// 0.1.
+    /// A version that changes whenever a complete file does. Absent for an empty folder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The maximum file size that the master accepts. Masters of release 0.1 omit it, and clients then send no
-    /// archives.
+    /// The maximum file size that the master accepts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<u64>,
-    /// The size of [`EXECUTABLES`]. It is sent separately, because version 0.1 would mistake an entry in `files` for a
-    /// file of the job.
+    /// The size of [`EXECUTABLES`]. It is sent separately, because it is not a file of the job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub executables: Option<u64>,
 }
 
-/// The part of an assignment that tells a worker where to fetch an attempt's inputs and deliver its outputs.
-#[derive(Default, Deserialize, Serialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub struct FileInstructions {
-    pub set: String,
-    /// The folder for the outputs.
-    pub folder: String,
-    pub service: String,
-    /// The maximum file size that the master accepts.
-    pub max_bytes: u64,
-    /// The credential for reading and writing the set's files by name, if the master requires authentication.
-    pub ticket: Option<String>,
-    /// The address of the master that stores the set, if it is not the worker's own master.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub master: Option<String>,
-    /// Whether the job gets the outputs of dependencies. If so, it always gets a private directory, even without input
-    /// files.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub after: bool,
-    /// The transfer token with which the worker exchanges this attempt's files with its own master over a link. Without
-    /// one, the worker transfers files by name over HTTP.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pass: Option<String>,
-    /// The root hashes of the input trees, if included so that the worker need not request them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub roots: Option<Vec<String>>,
-    /// The directory listing for the last hash in `roots`, included if it is short, to save the worker a round trip.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub listing: Option<String>,
-    /// The borrower, for a guest job. The worker keeps each borrower's files separate.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub scope: Option<String>,
-    /// Whether the batch's next job may have different inputs, which the worker can prefetch.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub next: bool,
-    /// The path of the checkpoint. A job with one always gets a private directory, even without input files.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub checkpoint: Option<String>,
-    /// The job's grace period between SIGTERM and SIGKILL.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stop_within_ms: Option<u64>,
-    /// Identifies the job's owner, for a command with a setup or datasets. The worker keeps each owner's setups and
-    /// datasets separate.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub owner: Option<String>,
-    /// For a command with a setup or an environment: the master understands [`PREPARING`].
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub preparing: bool,
-    /// Whether the master accepts [`crate::traffic::TransferProgress`] reports, and counts the time limit from the
-    /// start of the command.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub traffic: bool,
+declare! {
+    /// The part of an assignment that tells a worker where to fetch an attempt's inputs and deliver its outputs.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct FileInstructions {
+        /// `SET`: the job's file set.
+        pub set: SetName = "SET",
+        /// `FOLDER` for the outputs.
+        pub folder: String = "FOLDER",
+        /// `MAX_BYTES`: the maximum file size that the master accepts.
+        pub max_bytes: u64 = "MAX_BYTES",
+        /// `PASS`: the transfer token with which the worker exchanges this attempt's files with its own master.
+        pub pass: String = "PASS" as HeaderWord,
+        /// `AFTER`: whether the job gets the outputs of dependencies. If so, it always gets a private directory, even
+        /// without input files.
+        pub after: bool = "AFTER" as Sparse,
+        /// `ROOTS` of the input trees, if included so that the worker need not request them.
+        pub roots: Option<Vec<String>> = "ROOTS",
+        /// `LISTING` of the last of `ROOTS`, included if it is short, to save the worker a round trip.
+        pub listing: Option<String> = "LISTING",
+        /// `SCOPE`: the borrower, for a guest job. The worker keeps each borrower's files separate.
+        pub scope: Option<ServerId> = "SCOPE",
+        /// `NEXT`: whether the batch's next job may have different inputs, which the worker can prefetch.
+        pub next: bool = "NEXT" as Sparse,
+        /// `CHECKPOINT`: its path. A job with one always gets a private directory, even without input files.
+        pub checkpoint: Option<String> = "CHECKPOINT",
+        /// `STOP_WITHIN_MS`: the job's grace period between SIGTERM and SIGKILL.
+        pub stop_within: Option<Duration> = "STOP_WITHIN_MS",
+        /// `OWNER` of the job, for a command with a setup or datasets. The worker keeps each owner's setups and
+        /// datasets separate.
+        pub owner: Option<String> = "OWNER",
+    }
+}
+
+codec! {
+    /// A text that goes into the head of an HTTP request. It is checked, because it may come from another cluster.
+    HeaderWord for String {
+        schema(String::SCHEMA)
+        read(parts, key) {
+            let word = <PlainCodec as Codec<String>>::read(parts, key)?;
+            if !word.bytes().all(|byte| byte.is_ascii_graphic()) {
+                return Err(FieldError::bad(key, "expected printable ASCII characters without blanks"));
+            }
+            Ok(word)
+        }
+    }
 }
 
 impl FileInstructions {
-    /// The job's real service, even if the assignment is wrapped in file instructions.
-    pub fn service_of(order: &JobOrder) -> String {
-        FileInstructions::from_params(&order.service, &order.params)
-            .map_or_else(|| order.service.to_string(), |(files, _)| files.service)
+    /// Instructions with only the required fields.
+    pub fn new(set: SetName, folder: String, max_bytes: u64, pass: String) -> FileInstructions {
+        FileInstructions {
+            set,
+            folder,
+            max_bytes,
+            pass,
+            after: false,
+            roots: None,
+            listing: None,
+            scope: None,
+            next: false,
+            checkpoint: None,
+            stop_within: None,
+            owner: None,
+        }
     }
 
     /// Whether the job runs in a directory of its own.
     pub fn has_directory(&self) -> bool {
-        !is_optional(&self.set) || self.after || self.checkpoint.is_some()
+        !is_optional(self.set.as_str()) || self.after || self.checkpoint.is_some()
     }
+}
 
-    /// Embeds these instructions in an assignment's `PARAMS`.
-    ///
-    /// If that would be too long, a job that needs no private directory is sent without the instructions. Any other job
-    /// is sent without its parameters, and the worker reports the error.
-    pub fn wrap(&self, order: &mut JobOrder) {
-        let own = WRAPPED_PREFIX.to_owned() + &serde_json::to_string(self).expect("it has only texts and numbers");
-        let fitting = |text: String| Json::new(&*text).filter(|_| text.len() <= MAX_JSON_BYTES);
-        if self.has_directory() {
-            order.service = ServiceName::new(WRAPPER_SERVICE).expect("it is a valid name");
-            let params = fitting(format!("{own},\"PARAMS\":{}}}", order.params));
-            order.params = params.unwrap_or_else(|| Json::trusted(own + "}"));
-        } else if let Some(rest) = order.params.as_str().strip_prefix('{').filter(|_| self.service == "shell")
-            && let Some(params) = fitting(format!("{own},{rest}"))
-        {
-            order.params = params;
-        } else {
-            // Any instructions in these parameters came from a client, and could name another user as the owner.
-            FileInstructions::change(order, |_| false);
-        }
-    }
-
-    /// Edits the file instructions of an assignment, if it has any. `change` returns whether to keep them. Returns
-    /// false, and changes nothing, if `PARAMS` would become too long.
-    pub fn change(order: &mut JobOrder, change: impl FnOnce(&mut FileInstructions) -> bool) -> bool {
-        let Some((mut files, rest)) = FileInstructions::split(&order.service, &order.params) else { return true };
-        let own = serde_json::to_string(&change(&mut files).then_some(files)).expect("it has only texts and numbers");
-        let params = format!("{WRAPPED_PREFIX}{own}{rest}");
-        let fits = params.len() <= MAX_JSON_BYTES;
-        if fits {
-            order.params = Json::trusted(params);
-        }
-        fits
-    }
-
-    /// Whether an assignment may have file instructions. Much faster than [`FileInstructions::from_params`].
-    #[inline]
-    pub fn may_be_in(service: &ServiceName, params: &Json) -> bool {
-        params.as_str().starts_with(WRAPPED_PREFIX) && matches!(service.as_str(), WRAPPER_SERVICE | "shell")
-    }
-
-    /// Parses the instructions in the first member of the parameters, and also returns the text after it. A later
-    /// member with the same name was written by the client, so it is not read as instructions.
-    fn split<'p>(service: &ServiceName, params: &'p Json) -> Option<(FileInstructions, &'p str)> {
-        let text =
-            params.as_str().strip_prefix(WRAPPED_PREFIX).filter(|_| FileInstructions::may_be_in(service, params))?;
-        let mut values = serde_json::Deserializer::from_str(text).into_iter::<FileInstructions>();
-        let order = values.next()?.ok()?;
-        // Validate these values, because they go into the head of an HTTP request and may come from another cluster.
-        let is_word = |text: &String| text.bytes().all(|byte| byte.is_ascii_graphic());
-        let are_words = [&order.folder].into_iter().chain(&order.ticket).chain(&order.pass).all(is_word);
-        (ServiceName::new(&order.set).is_some() && are_words).then(|| (order, &text[values.byte_offset()..]))
-    }
-
-    /// Reverses [`FileInstructions::wrap`], and also returns the job's parameters. `None` for an assignment without
-    /// files.
-    pub fn from_params(service: &ServiceName, params: &Json) -> Option<(FileInstructions, Option<Json>)> {
-        let (order, _) = FileInstructions::split(service, params)?;
-        match service.as_str() {
-            WRAPPER_SERVICE => Some((order, params.member("PARAMS"))),
-            _ => (order.service == "shell").then(|| (order, Some(params.clone()))),
-        }
+impl JobOrder {
+    /// Whether the assignment still fits into a line once a lender has substituted its own transfer token. That token
+    /// repeats much of the file instructions, in Base64.
+    pub fn has_room_for_lenders_token(&self) -> bool {
+        const OTHER_FIELDS_BYTES: usize = 1024;
+        let fits = |files: &Arc<FileInstructions>| {
+            self.params.as_str().len() + 3 * files.json_bytes().len() + OTHER_FIELDS_BYTES <= MAX_LINE_BYTES
+        };
+        self.files.as_ref().is_none_or(fits)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Body, decode};
+    use crate::{Body, MAX_JSON_BYTES, decode};
+
+    fn assignment(params: &str, pass: &str) -> Option<Arc<JobOrder>> {
+        let files = format!(r#"{{"SET":"_x","FOLDER":"j_1_0","MAX_BYTES":1,"PASS":"{pass}"}}"#);
+        let job = r#""TASK":"JOB","JOB_ID":"j","ATTEMPT":1,"SERVICE":"shell","METHOD":"run","TIMEOUT_MS":1"#;
+        let line = format!(r#"{{{job},"PARAMS":{params},"FILES":{files}}}"#);
+        let Body::Job(order) = decode(line.as_bytes()).ok()?.body else { panic!("it is an assignment") };
+        Some(order)
+    }
 
     #[test]
-    fn client_parameters_cannot_override_the_file_instructions() {
-        let forged =
-            r#"{"with-files":{"SET":"_x","FOLDER":"x","SERVICE":"shell","MAX_BYTES":1,"PASS":"p"},"line":"ls"}"#;
-        let line = format!(
-            r#"{{"TASK":"JOB","JOB_ID":"j","ATTEMPT":1,"SERVICE":"shell","METHOD":"run","PARAMS":{forged},"TIMEOUT_MS":1}}"#
-        );
-        let Body::Job(order) = decode(line.as_bytes()).unwrap().body else { panic!("it is an order") };
-        let set_of =
-            |order: &JobOrder| FileInstructions::from_params(&order.service, &order.params).map(|(files, _)| files.set);
-        let mut wrapped = (*order).clone();
-        FileInstructions { set: "_own".into(), service: "shell".into(), ..FileInstructions::default() }
-            .wrap(&mut wrapped);
-        assert_eq!(set_of(&wrapped).as_deref(), Some("_own"));
-        let mut without = (*order).clone();
-        assert!(FileInstructions::change(&mut without, |_| false));
-        assert_eq!((set_of(&without), without.params.as_str()), (None, r#"{"with-files":null,"line":"ls"}"#));
-        let mut long = (*order).clone();
-        long.params = Json::new(forged.replace("ls", &"x".repeat(MAX_JSON_BYTES - forged.len()))).unwrap();
-        FileInstructions { set: "_own".into(), service: "shell".into(), ..FileInstructions::default() }.wrap(&mut long);
-        assert_eq!(set_of(&long), None, "parameters that leave no room for instructions keep none of their own");
+    fn a_transfer_token_cannot_add_lines_to_an_http_request() {
+        assert_eq!(assignment("1", "p").unwrap().files.as_ref().unwrap().pass, "p");
+        assert_eq!(assignment("1", r"p\r\nHost: other"), None);
+    }
+
+    #[test]
+    fn the_longest_parameters_leave_room_for_an_ordinary_token_only() {
+        let params = format!("\"{}\"", "x".repeat(MAX_JSON_BYTES - 2));
+        let has_room = |bytes| assignment(&params, &"p".repeat(bytes)).unwrap().has_room_for_lenders_token();
+        assert_eq!([has_room(400), has_room(3000)], [true, false]);
     }
 }

@@ -127,6 +127,8 @@ declare! {
         pub timeout: Duration = "TIMEOUT_MS" as AnyNumber,
         /// `OUTPUT` and `BASE64`: whether and how to stream the job's output.
         pub output: Watch = "OUTPUT" | "BASE64" as WatchFlags,
+        /// `FILES`: where the attempt's inputs and outputs are, if it has any. The event loop adds them, not the core.
+        pub files: Option<std::sync::Arc<crate::files::FileInstructions>> = "FILES",
     }
 }
 

@@ -66,10 +66,10 @@ fn a_job_with_a_checkpoint_is_stopped_in_time_to_save_it() {
     let (mut harness, link) =
         with_lifetime(LifetimeLimits { after: Some(MINUTE), max_stop_within: MINUTE, ..LifetimeLimits::default() });
     let Body::Job(mut order) = job(attempt_id(1, 1)) else { unreachable!() };
-    let changed = std::sync::Arc::make_mut(&mut order);
-    changed.service = ServiceName::new(files::WRAPPER_SERVICE).unwrap();
-    let files = r#""SET":"a","FOLDER":"b","SERVICE":"shell","MAX_BYTES":1,"CHECKPOINT":"c","STOP_WITHIN_MS":10000"#;
-    changed.params = Json::trusted(format!(r#"{{"with-files":{{{files}}},"PARAMS":{{}}}}"#));
+    let mut files = files::FileInstructions::new(ServiceName::new("a").unwrap(), "b".into(), 1, "p".into());
+    files.checkpoint = Some("c".into());
+    files.stop_within = Some(Duration::from_secs(10));
+    std::sync::Arc::make_mut(&mut order).files = Some(files.into());
     harness.deliver(link, Body::Job(order));
     harness.deliver(link, job(attempt_id(2, 1)));
     serve(&mut harness, link, 34);

@@ -89,15 +89,9 @@ impl InheritedEnv {
         let request = LinkRequest { variables: Some((set.clone(), variables)), ..LinkRequest::default() };
         let connect = |_| open_link(master);
         TransferPeer::new(&LinkPool::default(), Some(&connect), request, &|| Ok(())).variables().map_err(|error| {
-            let why = match error.kind() {
-                ErrorKind::Unsupported | ErrorKind::InvalidInput => {
-                    "it runs an earlier release; upgrade it, or name the variables with --env".to_owned()
-                }
-                _ => error.to_string(),
-            };
             io::Error::new(
                 error.kind(),
-                format!("--inherit-env: {} cannot store the variables: {why}", master.address()),
+                format!("--inherit-env: {} cannot store the variables: {error}", master.address()),
             )
         })?;
         Ok(ServiceName::new(set).expect("it has only letters and digits"))

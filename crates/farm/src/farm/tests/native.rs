@@ -49,6 +49,7 @@ fn call(n: usize) -> JobOrder {
         params: Json::null(),
         timeout: Duration::from_secs(1),
         output: Watch::No,
+        files: None,
     }
 }
 

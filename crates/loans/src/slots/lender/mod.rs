@@ -22,7 +22,7 @@ use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::facts::Facts;
-use mutirao_wire::files::{FileInstructions, is_fetching};
+use mutirao_wire::files::{attempt_of, is_fetching};
 use mutirao_wire::guests::{GuestView, is_starvation_report, is_usage_report};
 use mutirao_wire::series::SlotReport;
 use mutirao_wire::slots::{
@@ -371,15 +371,10 @@ impl SlotLoans {
             return self.send_slot_report(id, order.attempt, SlotReport::Returned, now);
         }
         let borrower = self.lending.borrowers.get_mut(id).expect("it has just spoken");
-        let params_fit = FileInstructions::change(&mut order, |files| {
-            files.master = Some(borrower.partner.address.to_string());
-            files.scope = Some(id.to_string());
-            true
-        });
-        let wrapped = FileInstructions::from_params(&order.service, &order.params)
-            .and_then(|(it, _)| ServiceName::new(it.service));
-        let method =
-            QualifiedMethod { service: wrapped.unwrap_or_else(|| order.service.clone()), method: order.method.clone() };
+        if let Some(files) = &mut order.files {
+            std::sync::Arc::make_mut(files).scope = Some(id.clone());
+        }
+        let method = QualifiedMethod { service: order.service.clone(), method: order.method.clone() };
         let circle = borrower.partner.circle().map(str::to_owned);
         if let Some(sandboxed_method) = borrower.sandboxed_method(&method) {
             // Only the worker knows for certain whether it trusts a circle. So send a job from a circle member with
@@ -408,10 +403,12 @@ impl SlotLoans {
             Some((GuestOutcome::Unfit, "the lender has a job with the same id"))
         } else if order.call || !borrower.may_run(&method, &self.links.hello) {
             Some((GuestOutcome::Unfit, "the lender does not allow this job"))
+        } else if order.files.as_ref().is_some_and(|files| attempt_of(&files.folder).as_ref() != Some(&order.attempt)) {
+            Some((GuestOutcome::Unfit, "the folder for the job's outputs belongs to another attempt"))
         } else {
-            (!params_fit).then_some((
+            (!order.has_room_for_lenders_token()).then_some((
                 GuestOutcome::Unfit,
-                "the job's parameters leave no room for the address of its files; make them smaller",
+                "the job's parameters leave no room for its file instructions; make them smaller",
             ))
         };
         if let Some((ending, why)) = refusal {

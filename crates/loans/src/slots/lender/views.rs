@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::files::FileInstructions;
 use mutirao_wire::guests::{GuestView, NeighbourView};
 use mutirao_wire::shell::{Shell, readable_line};
 use mutirao_wire::slots::{GuestEnded, GuestOutcome, QualifiedMethod, denial_in, rerun_reason_in};
@@ -111,7 +110,6 @@ pub(super) fn new_guest_view(
     slots: u32,
 ) -> Option<Box<GuestView>> {
     partner.grant.as_ref()?;
-    let params = FileInstructions::from_params(&order.service, &order.params).and_then(|(_, params)| params);
     Some(Box::new(GuestView {
         attempt: order.attempt.clone(),
         state: AttemptState::Running,
@@ -119,7 +117,7 @@ pub(super) fn new_guest_view(
         user: None,
         service: method.service.clone(),
         method: method.method.clone(),
-        command: command_text(method, params.as_ref().unwrap_or(&order.params)),
+        command: command_text(method, &order.params),
         worker: worker.clone(),
         worker_name: worker_name.to_owned(),
         slots,

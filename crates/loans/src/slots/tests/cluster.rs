@@ -570,6 +570,15 @@ impl FakeJob {
         let QualifiedMethod { service, method } = self.ready_queue.method.clone();
         let attempt = self.attempt.clone();
         let timeout = Duration::from_secs(600);
-        JobOrder { attempt, call: false, service, method, params: Json::null(), timeout, output: Watch::No }
+        JobOrder {
+            attempt,
+            call: false,
+            service,
+            method,
+            params: Json::null(),
+            timeout,
+            output: Watch::No,
+            files: None,
+        }
     }
 }

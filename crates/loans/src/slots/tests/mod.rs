@@ -475,7 +475,6 @@ fn a_grant_allows_commands_only_by_name_or_sandboxed() {
     assert!(grant(&["shell.*"]).may_lend_for(&method("shell")) && grant(&[]).may_borrow_for(&method("shell")));
     let sandboxed = |methods| NeighbourGrant { sandboxed: true, ..grant(methods) };
     assert!(sandboxed(&[]).may_lend_for(&method("shell")) && !sandboxed(&["text.*"]).may_lend_for(&method("shell")));
-    assert!(!sandboxed(&[]).may_lend_for(&method("with-files")));
 }
 
 #[test]

@@ -90,7 +90,7 @@ pub fn with_default_locale(params: &Json, locale: &Json) -> Option<Json> {
     with_default(params, "default_locale", locale.as_str())
 }
 
-/// Whether `params` leaves room for the `FileInstructions` that a master adds when it assigns the job.
+/// Whether `params` leaves room for the members that masters add when they assign the job.
 pub fn has_space_for_files(params: &Json) -> bool {
     params.as_str().len() + 4096 <= MAX_JSON_BYTES
 }
