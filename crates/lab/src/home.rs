@@ -16,8 +16,6 @@ use serde_json::Value;
 
 use crate::LabResult;
 
-/// The initial format version of the JSON files in a lab directory.
-const FORMAT: u64 = 1;
 
 /// The interval for polling a file that another process may change.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -127,7 +125,7 @@ impl LabHome {
         let path = self.path(T::FILE);
         let damaged = |error| format!("{} is damaged: {error}; restore it from a backup", path.display());
         let header: FormatHeader = serde_json::from_str(&text).map_err(damaged)?;
-        if !(FORMAT..=T::NEWEST_FORMAT).any(|format| header.format == format) {
+        if !(1..=T::NEWEST_FORMAT).any(|format| header.format == format) {
             Err(format!(
                 "{} has the unsupported format {}; use the version that wrote it",
                 path.display(),
@@ -188,9 +186,9 @@ struct FormatHeader {
     format: Value,
 }
 
-fn to_json_text(value: &impl LabFile) -> LabResult<String> {
+fn to_json_text<T: LabFile>(value: &T) -> LabResult<String> {
     let mut json = serde_json::to_value(value)?;
-    json["format"] = value.format().into();
+    json["format"] = T::FORMAT.into();
     Ok(format!("{json:#}\n"))
 }
 
@@ -203,11 +201,9 @@ pub fn open_append(path: &Path) -> LabResult<File> {
 pub trait LabFile: Default + Serialize + DeserializeOwned {
     const FILE: &str;
 
-    /// The newest format version that this release can read.
-    const NEWEST_FORMAT: u64 = FORMAT;
+    /// The format in which the file is written.
+    const FORMAT: u64 = 1;
 
-    /// The format version required to store this value.
-    fn format(&self) -> u64 {
-        FORMAT
-    }
+    /// The highest format that is read. All lower ones are read too.
+    const NEWEST_FORMAT: u64 = Self::FORMAT;
 }

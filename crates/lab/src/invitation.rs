@@ -149,12 +149,8 @@ pub struct IssuedInvitations {
 
 impl LabFile for IssuedInvitations {
     const FILE: &str = "invitations.json";
-    const NEWEST_FORMAT: u64 = 2;
+    const FORMAT: u64 = 2;
 
-    /// An invitation for a user needs format 2, because an older release would call the file damaged.
-    fn format(&self) -> u64 {
-        if self.invitations.values().any(|invitation| invitation.role == MemberRole::User) { 2 } else { 1 }
-    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::InvalidInput;
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use crate::home::LabFile;
 use crate::profile::{MasterAddresses, MemberProfile};
@@ -77,7 +77,6 @@ pub struct LabRoster {
     /// The lab's name, taken from its first master.
     pub name: String,
     /// The members, by id.
-    #[serde(serialize_with = "with_revoked_users_as_clients")]
     pub members: SortedMap<String, RosterMember>,
     /// The labs that invited this one, by CA fingerprint.
     pub inviters: SortedMap<String, Inviter>,
@@ -85,36 +84,11 @@ pub struct LabRoster {
     pub generation: (u64, String),
 }
 
-/// A revocation is permanent, so the role of a revoked member grants nothing. Writing one that older releases know lets
-/// a lab downgrade once it has revoked its users.
-fn with_revoked_users_as_clients<S: Serializer>(
-    members: &SortedMap<String, RosterMember>,
-    to: S,
-) -> Result<S::Ok, S::Error> {
-    to.collect_map(members.iter().map(|(id, member)| {
-        let role = if member.revoked && member.role == MemberRole::User { MemberRole::Client } else { member.role };
-        (id, RosterMember { role, ..member.clone() })
-    }))
-}
 
 impl LabFile for LabRoster {
     const FILE: &str = "roster.json";
-    const NEWEST_FORMAT: u64 = 4;
+    const FORMAT: u64 = 4;
 
-    /// Circles need format 2, because an older release would give their members the rights of invited neighbours.
-    /// Users need format 3, because an older release would call the file damaged. Workers that are not trusted need
-    /// format 4, because an older release would trust them.
-    fn format(&self) -> u64 {
-        if self.members.values().any(|member| member.machine_user.is_some() && !member.revoked) {
-            4
-        } else if self.names().any(|(_, role)| role == MemberRole::User) {
-            3
-        } else if self.pairings().any(|(_, _, circle)| circle.is_some()) {
-            2
-        } else {
-            1
-        }
-    }
 }
 
 /// Validates a member or lab name.
@@ -242,17 +216,6 @@ impl LabRoster {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_roster_needs_the_newer_format_only_while_it_has_a_user() {
-        for (revoked, format, written) in [(false, 3, "user"), (true, 1, "client")] {
-            let mut roster = LabRoster::default();
-            roster
-                .members
-                .insert("a".into(), RosterMember { role: MemberRole::User, revoked, ..RosterMember::default() });
-            assert_eq!(roster.format(), format);
-            assert_eq!(serde_json::json!(roster)["members"]["a"]["role"], written);
-        }
-    }
 
     #[test]
     fn merging_an_older_roster_keeps_revocations() {

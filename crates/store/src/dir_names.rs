@@ -7,8 +7,8 @@
 //! ```
 //!
 //! A master's directory is matched by port alone, and a worker's by name alone, because the machine and address change
-//! with each container and DHCP lease. They are still part of the name because release 0.1 only looks for the full
-//! name.
+//! with each container and DHCP lease. They are still part of the name to tell apart nodes that have the same port
+//! and base directory.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};

@@ -5,9 +5,9 @@
 //! The operator selects the directory by `--data-dir` and the port (for a worker, the name). The search under the
 //! base directory takes the first match:
 //!
-//! 1. The directory that release 0.1 would open, with this machine and address in its name.
+//! 1. The directory with this machine and address in its name.
 //! 2. The base directory itself, if it is a state directory. This lets the operator specify one directly.
-//! 3. The only other unused directory for this port or name. It is renamed to what release 0.1 would look for. If
+//! 3. The only other unused directory for this port or name. It is renamed for this machine and address. If
 //!    there are several, none is opened: [`StateError::Several`].
 //! 4. A new directory, unless another machine uses a matching one: [`StateError::InUseElsewhere`].
 
@@ -240,7 +240,8 @@ impl StateDir {
         Ok(StateDir { path: path.to_owned(), moved_from: None, unused: Vec::new(), keyring: None, mark, _lock: lock })
     }
 
-    /// Renames the directory to the name that release 0.1 looks for. If that fails, the old name stays in use.
+    /// Renames the directory for this machine and address, so that the node finds it first even if another one for its
+    /// port appears. If that fails, the old name stays in use.
     fn renamed(mut self, name: PathBuf) -> StateDir {
         if let Err(error) = self.move_to(name) {
             log::debug!(
@@ -371,7 +372,7 @@ mod tests {
         StateDir::open(base, bind.parse().unwrap())
     }
 
-    /// A directory as release 0.1 leaves it: without a mark.
+    /// A state directory without a mark.
     fn old_state_dir(base: &Path, name: &str) -> PathBuf {
         let path = base.join(name);
         fs::create_dir(&path).unwrap();
@@ -405,7 +406,7 @@ mod tests {
         let dir = open(base.path(), BIND).unwrap();
         assert_eq!((content(&dir).as_str(), dir.moved_from()), ("11111111-172.17.0.2-9101", Some(left.as_path())));
         let name = Owner::Master(BIND.parse().unwrap()).directory(&dir_names::machine_name(), 1);
-        assert_eq!(dir.path(), base.path().join(name), "where release 0.1 looks for it");
+        assert_eq!(dir.path(), base.path().join(name));
         drop(dir);
         let dir = open(base.path(), "[::1]:9101").unwrap();
         assert_eq!(content(&dir), "11111111-172.17.0.2-9101");
@@ -427,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn the_directory_that_release_0_1_would_open_comes_first_and_others_are_reported_once() {
+    fn the_directory_of_this_machine_and_address_comes_first_and_others_are_reported_once() {
         let base = tempfile::tempdir().unwrap();
         let own = Owner::Master(BIND.parse().unwrap()).directory(&dir_names::machine_name(), 1);
         old_state_dir(base.path(), &own);

@@ -1,7 +1,6 @@
 //! Persists a master's usage accounting in `history/usage.json`, which is replaced as a whole.
 //!
-//! No job depends on this file, so problems with it never stop a node. It is in `history/` so that earlier releases,
-//! which do not know it, still back it up and restore it.
+//! No job depends on this file, so problems with it never stop a node.
 
 use std::io;
 

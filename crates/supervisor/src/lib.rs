@@ -2,7 +2,7 @@
 //! membership is in [`mutirao_lab`].
 //!
 //! The commands, the supervisor and the nodes communicate only through files and locks in the lab directory, so each
-//! can crash or be upgraded independently. Processes from older releases read the same files.
+//! can crash or be upgraded independently. During an upgrade, the processes that still run read the same files.
 //!
 //! The supervisor writes each node's desired [revision](machine::MachineConfig::revision) (a hash of its configuration)
 //! to `NODE.wanted`, and starts the node whenever nothing holds `NODE.lock`. A node either applies a new revision or

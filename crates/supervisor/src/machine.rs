@@ -84,12 +84,11 @@ pub struct MachineConfig {
 
 impl LabFile for MachineConfig {
     const FILE: &str = "machine.json";
+
+    /// Format 2 has the same keys. Format 1 is written, because a worker that is being upgraded must be able to read
+    /// this file in order to restart.
     const NEWEST_FORMAT: u64 = 2;
 
-    /// A user's machine needs format 2, because an older release would call the file damaged.
-    fn format(&self) -> u64 {
-        if self.role == MemberRole::User { 2 } else { 1 }
-    }
 }
 
 fn value<T: std::str::FromStr>(values: &OptionValues, name: &str) -> Option<T> {
@@ -257,8 +256,7 @@ impl MachineConfig {
         self.pythons.extend(new);
     }
 
-    /// A hash of all the configuration that a node must apply. Unless `--env` was used, a supervisor of release 0.3.0
-    /// computes the same hash.
+    /// A hash of all the configuration that a node must apply.
     pub(crate) fn revision(&self, home: &LabHome, node: MemberRole) -> LabResult<String> {
         let own_master = (self.role == MemberRole::Master).then(|| self.bind());
         let parts = (own_master, &self.program, &self.build, self.node_options(node), self.data_dir(home, node));

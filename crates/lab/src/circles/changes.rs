@@ -28,8 +28,7 @@ pub struct CircleInvitation {
     created_at: u64,
 }
 
-/// The key under which a circle invitation is stored. The prefix hides it from older releases, which would admit the
-/// holder as an ordinary neighbour.
+/// The key under which a circle invitation is stored.
 pub fn invitation_key(secret: &str) -> String {
     format!("circle-{}", fingerprint(secret.as_bytes()))
 }

@@ -1,5 +1,5 @@
 //! Stores a lab's credential files in a backup of its master. The backup command appends this section. It follows the
-//! state's checksum, where earlier versions stop reading, and has its own checksum.
+//! state's checksum, and has its own checksum.
 //!
 //! The *label* is the metadata at the start of a backup.
 

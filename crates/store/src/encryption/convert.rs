@@ -5,8 +5,7 @@
 //! 3. Each part of the copy replaces its original. A restart that finds the flag repeats this step.
 //! 4. `identity.json` gets its final content: the keyring without the flag, or the plain id.
 //!
-//! As a result, no store sees a mix of encrypted and plain files, and `identity.json` prevents earlier releases from
-//! starting while such a mix exists.
+//! As a result, no store sees a mix of encrypted and plain files.
 
 use std::path::Path;
 use std::{fs, io};

@@ -6,9 +6,6 @@
 //! - Each start creates an empty *witness* file and records its inode and creation time, which change when any tool
 //!   copies the directory. A start on such a copy skips at least [`MIN_SKIP`] numbers, and more the later it is, so
 //!   that two restores of the same copy differ too.
-//!
-//! The format of the file also keeps version 0.1 from starting with jobs whose options it would ignore: see
-//! [`DowngradeBarrier`].
 
 use std::fs::{self, File};
 use std::io;
@@ -16,8 +13,6 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use mutirao_os::sync_dir;
-use mutirao_state_machine::JobSpec;
-use mutirao_wire::{Capability, StoredOptions};
 use serde::{Deserialize, Serialize};
 
 use crate::disk::if_found;
@@ -35,12 +30,8 @@ const WITNESS: &str = "start-";
 /// An empty file that exists from a restore until the master has caught up with its group.
 const CATCHING_UP: &str = "catching-up";
 
-/// The format number of `boot.json` that all releases, including 0.1, accept.
-const FORMAT: u64 = 1;
-
-/// The format number of `boot.json` while a stored job has an option that version 0.1 does not know. It makes version
-/// 0.1 refuse to start. The rest of the file is unchanged.
-const NEWER_FORMAT: u64 = 2;
+/// The format number of `boot.json`. Format 1 has the same keys.
+const FORMAT: u64 = 2;
 
 /// Job numbers reserve 24 bits for the boot number.
 const BOOT_LIMIT: u32 = 1 << 24;
@@ -77,11 +68,11 @@ pub(super) fn read(dir: &DataDir) -> Result<Option<BootRecord>, StateError> {
     let file = dir.join(BOOT);
     let Some(text) = dir.read(BOOT).map_err(unreadable(&file))? else { return Ok(None) };
     let what = match serde_json::from_slice::<BootRecord>(&text) {
-        Ok(BootRecord { format: FORMAT | NEWER_FORMAT, boot: 0, .. }) => {
+        Ok(BootRecord { format: 1..=FORMAT, boot: 0, .. }) => {
             "`boot`, which numbers this master's starts, is 0; expected 1 or more".to_owned()
         }
-        Ok(content @ BootRecord { format: FORMAT | NEWER_FORMAT, .. }) => return Ok(Some(content)),
-        Ok(content) => format!("format is {}; this version reads up to format {NEWER_FORMAT}", content.format),
+        Ok(content @ BootRecord { format: 1..=FORMAT, .. }) => return Ok(Some(content)),
+        Ok(content) => format!("format is {}; this version reads up to format {FORMAT}", content.format),
         Err(error) => error.to_string(),
     };
     Err(StateError::Damaged { file, what })
@@ -90,16 +81,14 @@ pub(super) fn read(dir: &DataDir) -> Result<Option<BootRecord>, StateError> {
 /// Records that part of the job log is lost, so that job ids and attempt numbers skip ahead as after a restore.
 /// `highest` is the highest boot or attempt number in the rest of the log. Returns a boot number that no start uses.
 pub(super) fn skip_lost_numbers(dir: &DataDir, highest: u32, now: u64) -> Result<u32, StateError> {
-    Ok(advance(dir, read(dir)?.as_ref(), None, Some(highest), now)?.boot)
+    Ok(advance(dir, read(dir)?.as_ref(), Some(highest), now)?.boot)
 }
 
-/// Chooses the next boot number and stores it durably. `now` is in milliseconds since 1970. `has_newer` says whether a
-/// job that may still run has an option unknown to version 0.1, and is `None` if the jobs were not read.
+/// Chooses the next boot number and stores it durably. `now` is in milliseconds since 1970.
 /// `lost_after` is the highest number that is known to be used, if later records are lost.
 pub(super) fn advance(
     dir: &DataDir,
     before: Option<&BootRecord>,
-    has_newer: Option<bool>,
     lost_after: Option<u32>,
     now: u64,
 ) -> Result<BootRecord, StateError> {
@@ -128,46 +117,15 @@ pub(super) fn advance(
         Some(_) => Some(before.map_or(0, |before| before.before_salvage.unwrap_or(before.restored))),
         None => before.and_then(|before| before.before_salvage),
     };
-    let format = match has_newer {
-        Some(true) => NEWER_FORMAT,
-        Some(false) => FORMAT,
-        None => before.map_or(FORMAT, |before| before.format),
-    };
-    let start = BootRecord { format, boot, at: now, witness: file_identity(&witness), restored, before_salvage };
+    let start = BootRecord { format: FORMAT, boot, at: now, witness: file_identity(&witness), restored, before_salvage };
     dir.replace_json(BOOT, &start).map_err(io_error("write", &dir.join(BOOT)))?;
     // A leftover witness file is harmless: it is empty and never read again.
     let _: io::Result<()> = remove_witnesses(&dir.path, Some(&witness));
     Ok(start)
 }
 
-/// Bumps the format of `boot.json` before the first job with an option unknown to version 0.1 is stored, so that
-/// version 0.1 refuses to start.
-///
-/// The job log cannot carry this flag, because it retains the records of removed jobs for a long time. `boot.json` is
-/// rewritten at each start, so a downgrade becomes possible again after a start without such jobs.
-pub(super) struct DowngradeBarrier {
-    pub(super) dir: DataDir,
-    pub(super) start: BootRecord,
-}
 
-impl DowngradeBarrier {
-    /// Raises the format number of `boot.json` if any of these jobs has an option that version 0.1 does not know. Must
-    /// succeed before the jobs are stored.
-    pub(super) fn prepare<'s>(&mut self, mut jobs: impl Iterator<Item = &'s JobSpec>) -> Result<(), String> {
-        if self.start.format == FORMAT && jobs.any(has_newer_option) {
-            let raised = BootRecord { format: NEWER_FORMAT, ..self.start.clone() };
-            self.dir.replace_json(BOOT, &raised).map_err(|error| format!("cannot write {BOOT}: {error}"))?;
-            self.start = raised;
-        }
-        Ok(())
-    }
-}
 
-/// Whether a job has an option that version 0.1 would ignore.
-pub(super) fn has_newer_option(spec: &JobSpec) -> bool {
-    let stored = StoredOptions::split(spec.key.as_deref()).1.unwrap_or_default();
-    Capability::required_by(Some(spec.timeout), Some(&stored.options)).is_some()
-}
 
 /// Removes all witness files except `kept`. If none is left, the next start treats the state as a restored copy.
 pub(crate) fn remove_witnesses(dir: &Path, kept: Option<&Path>) -> io::Result<()> {
@@ -225,7 +183,7 @@ mod tests {
 
     fn start(path: &Path, now: u64) -> BootRecord {
         let dir = DataDir::plain(path);
-        advance(&dir, read(&dir).unwrap().as_ref(), None, None, now).unwrap()
+        advance(&dir, read(&dir).unwrap().as_ref(), None, now).unwrap()
     }
 
     fn copy(from: &Path, to: &Path) {

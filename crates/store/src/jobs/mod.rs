@@ -52,13 +52,12 @@ use std::path::Path;
 
 pub use boot::mark_caught_up;
 pub(super) use boot::{BOOT, file_identity, remove_witnesses};
-use mutirao_state_machine::{RestoreHistory, StoredJob, StoredState, Ticket};
-use mutirao_wire::{Durability, JobStatus, ServerId};
+use mutirao_state_machine::{RestoreHistory, StoredJob, Ticket};
+use mutirao_wire::{Durability, ServerId};
 pub(super) use recover::convert;
 pub use salvage::{LogGap, SalvageReport, salvage};
 pub use writer::JobWriter;
 
-use self::boot::DowngradeBarrier;
 use self::log::JobLog;
 use super::log::disk::FileDisk;
 use super::{DataDir, StateError, reserve};
@@ -107,7 +106,6 @@ pub enum StoreNote {
 pub struct JobStore {
     /// The job log, or `None` if nothing is persisted.
     log: Option<JobLog<FileDisk>>,
-    barrier: DowngradeBarrier,
     restore_history: RestoreHistory,
 }
 
@@ -151,22 +149,21 @@ impl JobStore {
     ) -> Result<(JobStore, Recovered), StateError> {
         let now = writer::now();
         let last = boot::read(dir)?;
-        let count_start = |highest, has_newer| -> Result<(DowngradeBarrier, RestoreHistory), StateError> {
-            let start = boot::advance(dir, last.as_ref(), has_newer, None, now)?;
+        let count_start = |highest| -> Result<(u32, RestoreHistory), StateError> {
+            let start = boot::advance(dir, last.as_ref(), None, now)?;
             let restore_history = RestoreHistory {
                 restored: start.restored,
                 before_salvage: start.before_salvage,
                 highest,
                 is_catching_up: boot::is_catching_up(dir),
             };
-            Ok((DowngradeBarrier { dir: dir.clone(), start }, restore_history))
+            Ok((start.boot, restore_history))
         };
         if durability == Durability::Memory {
             let left_alone = describe_unused_log(dir, master, now);
-            let (barrier, restore_history) = count_start(None, None)?;
-            let boot = barrier.start.boot;
+            let (boot, restore_history) = count_start(None)?;
             let recovered = Recovered { boot, jobs: Vec::new(), rolled_back: None, left_alone, bytes: 0, segments: 0 };
-            return Ok((JobStore { log: None, barrier, restore_history }, recovered));
+            return Ok((JobStore { log: None, restore_history }, recovered));
         }
         let disk = FileDisk::new(dir, JOBS)?;
         let mut scan = recover::scan(&disk, master, now)?;
@@ -180,15 +177,14 @@ impl JobStore {
             let what = format!("{counted}, but {} has jobs from start {highest}", dir.join(JOBS).display());
             return Err(StateError::Damaged { file: dir.join(BOOT), what });
         }
-        let has_newer = scan.jobs.iter().any(|job| may_run(job) && boot::has_newer_option(&job.spec));
-        let (barrier, restore_history) = count_start(scan.highest, Some(has_newer))?;
+        let (boot, restore_history) = count_start(scan.highest)?;
         let jobs = std::mem::take(&mut scan.jobs);
         let rolled_back = scan.rolled_back.take();
         let log = recover::resume(disk, scan, master, durability == Durability::Fsync, log::SIZES, now)?;
         let bytes = log.bytes();
         let segments = log.older_segments.len() + 1;
-        let recovered = Recovered { boot: barrier.start.boot, jobs, rolled_back, left_alone: None, bytes, segments };
-        Ok((JobStore { log: Some(log), barrier, restore_history }, recovered))
+        let recovered = Recovered { boot, jobs, rolled_back, left_alone: None, bytes, segments };
+        Ok((JobStore { log: Some(log), restore_history }, recovered))
     }
 
     /// Whether and when the state was restored from a copy, as detected at this start.
@@ -199,14 +195,10 @@ impl JobStore {
 
     /// Starts the writing thread. It calls `notify` once per batch, in the order of the tickets.
     pub fn start(self, notify: impl Fn(StoreNote) + Send + 'static) -> io::Result<JobWriter> {
-        writer::start(self.log, Some(self.barrier), notify)
+        writer::start(self.log, notify)
     }
 }
 
-/// Whether a job is unfinished, or has failed and can be retried.
-fn may_run(job: &StoredJob) -> bool {
-    !matches!(&job.state, StoredState::Ended(end) if matches!(end.status, JobStatus::Ok | JobStatus::Cancelled))
-}
 
 /// Returns a log message about stored jobs that are not loaded because the durability is `memory`. `None` if the job
 /// log holds no jobs.

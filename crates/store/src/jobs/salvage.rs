@@ -15,7 +15,7 @@
 //! renamed. After an error or a crash, the salvage can be repeated.
 //!
 //! A batch is marked as incomplete through its count of expired jobs. Like BURIED, that is not a new state, so retries,
-//! updates, dependencies and earlier clients treat it correctly.
+//! updates and dependencies treat it correctly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

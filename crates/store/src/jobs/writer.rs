@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mutirao_state_machine::{JobWrite, Ticket};
 
-use super::boot::DowngradeBarrier;
 use super::log::JobLog;
 use super::{JOBS, StoreNote};
 use crate::log::disk::LogDisk;
@@ -21,18 +20,16 @@ pub type JobWriter = LogWriter<Ticket, Box<JobWrite>>;
 /// Starts the thread. Without a log, every write is reported as stored at once.
 pub(super) fn start<D: LogDisk + Send + 'static>(
     log: Option<JobLog<D>>,
-    barrier: Option<DowngradeBarrier>,
     notify: impl Fn(StoreNote) + Send + 'static,
 ) -> io::Result<JobWriter> {
     match log {
-        Some(log) => LogWriter::start(JOBS, JobThread { log, barrier, notify, pending_failure: None, failing: false }),
+        Some(log) => LogWriter::start(JOBS, JobThread { log, notify, pending_failure: None, failing: false }),
         None => LogWriter::start_in_memory(JOBS, move |through| notify(StoreNote::Written { through })),
     }
 }
 
 struct JobThread<D, T> {
     log: JobLog<D>,
-    barrier: Option<DowngradeBarrier>,
     notify: T,
     /// The notification of a failed batch. It is held back until it is certain that a restart cannot recover that batch
     /// from the disk.
@@ -45,14 +42,7 @@ impl<D: LogDisk, T: Fn(StoreNote)> LogBackend<Ticket, Box<JobWrite>> for JobThre
     fn store(&mut self, waiting: &mut VecDeque<(Ticket, Box<JobWrite>)>) -> Option<Duration> {
         if self.pending_failure.is_none() && !waiting.is_empty() {
             let writes = waiting.make_contiguous();
-            let new_jobs = writes.iter().filter_map(|(_, write)| match &**write {
-                JobWrite::Put { spec, .. } => Some(spec),
-                _ => None,
-            });
-            let (taken, result) = match self.barrier.as_mut().map_or(Ok(()), |barrier| barrier.prepare(new_jobs)) {
-                Ok(()) => self.log.commit(writes, now()),
-                Err(reason) => (writes.len(), Err(reason)),
-            };
+            let (taken, result) = self.log.commit(writes, now());
             let from = writes[0].0;
             let through = writes[taken - 1].0;
             waiting.drain(..taken);

@@ -89,7 +89,7 @@ fn a_batch_is_reported_as_failed_only_once_that_is_certain() {
     let disk = SimLogDisk::default();
     let (log, _) = super::open(&disk, true).unwrap();
     let (send, notes) = unbounded();
-    let mut writer = writer::start(Some(log), None, move |note| drop(send.send(note))).unwrap();
+    let mut writer = writer::start(Some(log), move |note| drop(send.send(note))).unwrap();
     // The write succeeds, its sync fails, and no new segment can be created.
     disk.fail(1, usize::MAX / 2, DiskFault::FailAfter);
     writer.push(Ticket(1), Box::new(put(1)));
@@ -201,32 +201,6 @@ fn a_torn_file_is_truncated_and_a_corrupt_one_is_kept() {
     assert_eq!(fs::read(&file).unwrap(), bytes);
 }
 
-#[test]
-fn version_0_1_is_kept_out_until_a_start_finds_no_job_with_a_newer_option() {
-    let dir = tempfile::tempdir().unwrap();
-    let format = || {
-        serde_json::from_slice::<serde_json::Value>(&fs::read(dir.path().join(BOOT)).unwrap()).unwrap()["format"]
-            .clone()
-    };
-    let start_and_store = |write| {
-        let (mut writer, notes) = start(open_store(dir.path(), Durability::Fsync).0);
-        writer.push(Ticket(1), Box::new(write));
-        writer.flush();
-        wait(&notes, 1);
-    };
-    start_and_store(put(1));
-    assert_eq!(format(), 1);
-    let JobWrite::Put { number, mut spec } = put(2) else { panic!("expected a new job") };
-    spec.timeout = mutirao_wire::MAX_JOB_TIME;
-    start_and_store(JobWrite::Put { number, spec });
-    assert_eq!(format(), 2);
-    open_store(dir.path(), Durability::Memory);
-    assert_eq!(format(), 2);
-    start_and_store(JobWrite::Remove { number });
-    assert_eq!(format(), 2);
-    open_store(dir.path(), Durability::Fsync);
-    assert_eq!(format(), 1);
-}
 
 #[test]
 fn a_job_with_a_new_description_keeps_its_state_and_its_age() {
