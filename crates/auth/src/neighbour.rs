@@ -12,8 +12,7 @@ use super::{Claims, Secret, TokenError, TokenRequest, TokenRole, UserClaims, use
 
 const ROLE: &str = "neighbour";
 
-/// The role in tokens issued to the labs of a circle. It is a separate role so that older masters reject these tokens.
-/// If it were only an extra claim, they would ignore it, and give the lab the rights of an invited neighbour.
+/// The role in tokens issued to the labs of a circle.
 const CIRCLE_ROLE: &str = "circle";
 
 /// The claims of a token with the role `neighbour`.

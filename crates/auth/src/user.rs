@@ -17,8 +17,7 @@ use super::{Claims, Secret, TokenError, TokenRequest, TokenRole, forbidden};
 
 pub(super) const ROLE: &str = "user";
 
-/// The role in the token of a sandboxed user. It is a separate role so that older masters reject the token. If it were
-/// only an extra claim, they would ignore it, and run the user's commands without a sandbox.
+/// The role in the token of a sandboxed user.
 pub(super) const SANDBOXED_ROLE: &str = "confined-user";
 
 /// The maximum length of a user name. It must fit in the stored name of a file set, together with the 33 bytes that the

@@ -58,7 +58,7 @@ pub struct Replacements {
 pub struct OutputsSummary {
     /// The number of files that the job has written, excluding internal outputs.
     pub count: usize,
-    /// The [`Tree::digest`] of all outputs. Earlier releases omit it.
+    /// The [`Tree::digest`] of all outputs. Empty in some stored results.
     #[serde(default)]
     digest: String,
     /// The listing of all outputs, if they are inlined.
@@ -79,7 +79,7 @@ pub struct OutputsSummary {
     /// Present if `replaced` lists only directories, because the files would not fit.
     #[serde(default, skip_serializing)]
     written_into: Option<HashSet<String>>,
-    /// Whether read-only inputs were read-only for the command too. Workers up to 0.5.0 make them writable.
+    /// Whether read-only inputs were read-only for the command too. False in results from up to 0.5.0.
     #[serde(default, skip_serializing)]
     pub modes_kept: bool,
     /// See [`OutputsSummary::has_new_mode`]. The paths are escaped as in a listing.

@@ -16,7 +16,6 @@ use serde_json::Value;
 
 use crate::LabResult;
 
-
 /// The interval for polling a file that another process may change.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -150,7 +150,6 @@ pub struct IssuedInvitations {
 impl LabFile for IssuedInvitations {
     const FILE: &str = "invitations.json";
     const FORMAT: u64 = 2;
-
 }
 
 #[cfg(test)]

@@ -84,11 +84,9 @@ pub struct LabRoster {
     pub generation: (u64, String),
 }
 
-
 impl LabFile for LabRoster {
     const FILE: &str = "roster.json";
     const FORMAT: u64 = 4;
-
 }
 
 /// Validates a member or lab name.
@@ -215,7 +213,6 @@ impl LabRoster {
 #[cfg(test)]
 mod tests {
     use super::*;
-
 
     #[test]
     fn merging_an_older_roster_keeps_revocations() {

@@ -65,7 +65,7 @@ pub struct SoftwareRequest<'a> {
 pub enum ProjectCopy<'a> {
     /// As with `--project`, so that the worker names it in [`ROOT_VARIABLE`].
     Project(&'a Path),
-    /// As with `--input .`, which older workers support too.
+    /// As with `--input .`.
     Input(&'a Path),
 }
 

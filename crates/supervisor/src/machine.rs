@@ -88,7 +88,6 @@ impl LabFile for MachineConfig {
     /// Format 2 has the same keys. Format 1 is written, because a worker that is being upgraded must be able to read
     /// this file in order to restart.
     const NEWEST_FORMAT: u64 = 2;
-
 }
 
 fn value<T: std::str::FromStr>(values: &OptionValues, name: &str) -> Option<T> {

@@ -196,7 +196,10 @@ fn an_assignment_has_file_instructions_beside_its_unchanged_parameters() {
     for set in [json!("s"), json!("_s"), json!(null)] {
         master.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "FILES": set}));
         let order = worker.json();
-        assert_eq!([&order["SERVICE"], &order["PARAMS"]["line"], &order["FILES"]["SET"]], [&json!("shell"), &params["line"], &set]);
+        assert_eq!(
+            [&order["SERVICE"], &order["PARAMS"]["line"], &order["FILES"]["SET"]],
+            [&json!("shell"), &params["line"], &set]
+        );
         assert_eq!(order["FILES"]["PASS"].is_string(), set.is_string());
     }
     assert_eq!(master.ask(&json!({"TASK": "SUBMIT", "SERVICE": "query", "FILES": "s"}))["RESPONSE"], "ERROR");

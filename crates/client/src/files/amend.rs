@@ -103,8 +103,8 @@ impl CheckpointInheritance {
         Ok(CheckpointInheritance { parent, paths, _hold: hold })
     }
 
-    /// Creates a set with the inputs and the checkpoint of `job`. `None` if the master is too old, or the job belongs
-    /// to another master or user.
+    /// Creates a set with the inputs and the checkpoint of `job`. `None` if the job belongs to another master or
+    /// user.
     pub(crate) fn set_for_replacement(&self, master: &Connection, job: &JobId) -> io::Result<Option<ServiceName>> {
         let paths = self.paths.clone();
         let amendment = Some(InputAmendment { from: self.parent.clone(), paths, for_replacement: true });

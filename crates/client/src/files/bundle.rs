@@ -90,8 +90,7 @@ impl SoftwareBundle {
     }
 }
 
-/// Lists a job's packages, like [`SoftwareBundle::packages`]. Fails if the master no longer has the job's inputs, or is
-/// too old to list them.
+/// Lists a job's packages, like [`SoftwareBundle::packages`]. Fails if the master no longer has the job's inputs.
 pub fn packages_of(master: &Connection, job: &JobId) -> io::Result<Vec<String>> {
     let mut answer = Vec::new();
     super::remote(master, "/inputs".to_owned()).download(job.as_str(), 0, &mut answer)?;

@@ -67,7 +67,7 @@ pub(crate) fn restrict(needs: &mut Needs, platform: &str) -> bool {
 /// The platforms of a master's own workers.
 pub(crate) struct WorkerPlatforms {
     names: Vec<String>,
-    /// Whether some workers do not report theirs, as those of early releases. They get no job that needs a platform.
+    /// Whether some workers do not report theirs, such as third-party ones. They get no job that needs a platform.
     has_unknown: bool,
 }
 

@@ -161,8 +161,7 @@ impl TransferLink {
     }
 
     /// Connects to a master. `fields` are extra HTTP header lines, each ending in CR LF. The first request may be sent
-    /// before the master has accepted the link. If the master is too old for links, reading the answer fails with
-    /// `Unsupported`.
+    /// before the master has accepted the link.
     pub fn open(to: &Address, tls: Option<&Certificates>, timeout: Duration, fields: &str) -> io::Result<TransferLink> {
         TransferLink::open_with(to, tls, timeout, |_| Ok(fields.to_owned()))
     }

@@ -2,7 +2,7 @@
 //!
 //! The job fails if the command was denied access to the machine owner's data, or if a signal made a file operation
 //! fail. Any other [`SandboxViolation`] is a warning, and a guest's result asks its master for a rerun. A guest that
-//! also prints a permission error fails, so that even an older master reruns it. A sandboxed user's job always fails.
+//! also prints a permission error fails. A sandboxed user's job always fails.
 //!
 //! A [`DenialWatch`] finds the same out while the command runs, so that its master need not wait for a useless result.
 //!

@@ -160,8 +160,8 @@ impl ShellService {
         prepared
             .violations
             .extend(conda::installed(context).into_iter().flat_map(|installed| installed.violations.clone()));
-        // Report a missing locale on standard error for Python jobs and for neighbours' jobs, because the Python
-        // package and older clients would show it nowhere else.
+        // Report a missing locale on standard error for Python jobs and for neighbours' jobs, because their callers
+        // may show it nowhere else.
         if spec.locale.is_some() || spec.resident.is_some() {
             prepared.warnings = missing.warnings();
         } else {

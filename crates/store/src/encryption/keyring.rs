@@ -28,8 +28,8 @@ use crate::{StateError, disk};
 /// The format of a keyring. The plain `identity.json` has format 1.
 const FORMAT: u64 = 2;
 
-/// A keyring is padded to this length. The proxy stores its keyring in the file of its cookie key, and releases without
-/// encryption would accept a shorter keyring as that key.
+/// A keyring is padded to this length. The proxy stores its keyring in the file of its cookie key, where a shorter
+/// keyring could pass for that key.
 const MIN_BYTES: usize = 4100;
 
 /// How often the key file is polled. A new key is used only once two reads agree, since the file may be half written.

@@ -117,15 +117,13 @@ pub(super) fn advance(
         Some(_) => Some(before.map_or(0, |before| before.before_salvage.unwrap_or(before.restored))),
         None => before.and_then(|before| before.before_salvage),
     };
-    let start = BootRecord { format: FORMAT, boot, at: now, witness: file_identity(&witness), restored, before_salvage };
+    let start =
+        BootRecord { format: FORMAT, boot, at: now, witness: file_identity(&witness), restored, before_salvage };
     dir.replace_json(BOOT, &start).map_err(io_error("write", &dir.join(BOOT)))?;
     // A leftover witness file is harmless: it is empty and never read again.
     let _: io::Result<()> = remove_witnesses(&dir.path, Some(&witness));
     Ok(start)
 }
-
-
-
 
 /// Removes all witness files except `kept`. If none is left, the next start treats the state as a restored copy.
 pub(crate) fn remove_witnesses(dir: &Path, kept: Option<&Path>) -> io::Result<()> {

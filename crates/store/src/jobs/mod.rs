@@ -199,7 +199,6 @@ impl JobStore {
     }
 }
 
-
 /// Returns a log message about stored jobs that are not loaded because the durability is `memory`. `None` if the job
 /// log holds no jobs.
 fn describe_unused_log(dir: &DataDir, master: &ServerId, now: u64) -> Option<String> {

@@ -25,7 +25,7 @@ pub(super) enum MergeDifference {
     DirectoryMode,
     GuestMode,
     HardLink,
-    /// The worker is too old to report deletions. This variant lists job ids instead of paths.
+    /// The stored result does not say what the job has deleted. This variant lists job ids instead of paths.
     DeletionsUnknown,
     MaybeCumulative,
     InGit,
@@ -83,8 +83,8 @@ impl MergeDifference {
                 format!("jobs changed {names}, but the other hard links to those files keep the old contents")
             }
             MergeDifference::DeletionsUnknown => format!(
-                "the jobs {names} ran on a worker whose version is too old to report deletions, so any files that \
-                 they deleted or renamed are still in your directory; upgrade that worker"
+                "the jobs {names} ran on a worker that did not report deletions, so any files that \
+                 they deleted or renamed are still in your directory"
             ),
             MergeDifference::MaybeCumulative => format!(
                 "several jobs wrote the same contents to {names}. If each job appends or increments a counter, \

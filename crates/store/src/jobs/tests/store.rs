@@ -201,7 +201,6 @@ fn a_torn_file_is_truncated_and_a_corrupt_one_is_kept() {
     assert_eq!(fs::read(&file).unwrap(), bytes);
 }
 
-
 #[test]
 fn a_job_with_a_new_description_keeps_its_state_and_its_age() {
     let disk = SimLogDisk::default();
