@@ -188,6 +188,22 @@ fn a_released_set_stays_while_another_master_prepares_a_copy_with_it() {
 }
 
 #[test]
+fn outputs_that_are_stored_as_plain_files_are_downloaded_like_any_others() {
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
+    let mut worker = master.node.client();
+    worker.ask(r#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["resize"],"HAS":{"MEMORY":1000000000}}"#);
+    master.ask(&json!({"TASK": "SUBMIT", "SERVICE": "resize", "KEY": "k", "FILES": "s"}));
+    let order = worker.json();
+    let folder = format!("File-Folder: {}", order["FILES"]["FOLDER"].as_str().unwrap());
+    assert_eq!(request(master.node.port, "PUT /files/s/output", &[&folder], "small").status, 200);
+    let status = json!({"STATUS": "OK", "TASK": "JOB", "WORKER_UUID": "w", "JOB_ID": order["JOB_ID"], "ATTEMPT": 1});
+    worker.send_line(&status.to_string());
+    site.ok(&format!("job show --to {} --key k --wait=60 --output out", master.address()));
+    assert_eq!(read(&site, "out"), b"small");
+}
+
+#[test]
 fn an_assignment_has_file_instructions_beside_its_unchanged_parameters() {
     let master = TestMaster::start(&[]);
     let mut worker = master.node.client();

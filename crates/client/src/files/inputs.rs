@@ -13,7 +13,7 @@ use mutirao_files::scan::{InputScan, PrivateFile};
 use mutirao_files::{Object, TreeNode, TreePath, listing};
 use mutirao_os::{FileStamp, state_directory};
 use mutirao_wire::InvalidInput;
-use mutirao_wire::files::{MAX_FILES, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_file_name, is_reserved};
+use mutirao_wire::files::{PARAMS_FILE, PARAMS_MARK, STDIN_FILE};
 use mutirao_wire::text::TextDecoder;
 
 use super::compiled::CompiledInput;

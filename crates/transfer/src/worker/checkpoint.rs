@@ -57,7 +57,7 @@ impl TransferState {
     /// Whether the worker's shutdown must wait, because a checkpoint is not saved yet, or a running job has asked for a
     /// grace period in which to stop.
     pub fn has_pending_saves(&self) -> bool {
-        self.saving > 0 || self.runs.values().any(|run| run.run_files.instructions.stop_within_ms.is_some())
+        self.saving > 0 || self.runs.values().any(|run| run.run_files.instructions.stop_within.is_some())
     }
 }
 
