@@ -23,8 +23,8 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use mutirao_core::Node;
-use mutirao_state_machine::{Config, Identity, Input, LinkId, Output, QueueConfig};
+use mutirao_core::{Core, Input, Startup};
+use mutirao_state_machine::{Config, Identity, LinkId, Output, QueueConfig};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, Body, Durability, Json, Message, NativeWorker, RequestId, ServerId, ServiceName, ServiceOffer, Submit,
@@ -74,7 +74,7 @@ fn name(text: &str) -> Result<ServiceName, BenchError> {
 
 /// A node with a client and a worker.
 struct CoreBench {
-    node: Node,
+    node: Core,
     now: Time,
     depth: usize,
     count: u64,
@@ -87,7 +87,7 @@ impl CoreBench {
         let master = ServerId::new("3fa9c1d2-0000-4000-8000-000000000000").ok_or("no id")?;
         let identity = Identity { server_id: master, name: "bench".to_owned() };
         let now = Time::from_micros(1_000_000);
-        let node = Node::new(config, identity, 1, now)?;
+        let node = Core::start(Startup::new(config, identity, 1, 1)?, Duration::ZERO, now)?;
         let mut bench = CoreBench { node, now, depth, count: 0 };
         let local = SocketAddr::from(([127, 0, 0, 1], 9101));
         let remote = SocketAddr::from(([127, 0, 0, 1], 40_000));
@@ -113,6 +113,7 @@ impl CoreBench {
             bench.node.handle(Input::Message { link: CLIENT, message }, now);
             while bench.node.poll_output().is_some() {}
         }
+        bench.node.handle(Input::Settle, now);
         while bench.node.poll_output().is_some() {}
         Ok(bench)
     }
@@ -133,6 +134,7 @@ impl CoreBench {
         for input in inputs {
             self.now = self.now + STEP;
             self.node.handle(input, self.now);
+            self.node.handle(Input::Settle, self.now);
             while let Some(output) = self.node.poll_output() {
                 outputs.push(output);
             }

@@ -8,8 +8,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao_core::Node;
-use mutirao_state_machine::{Command, Config, Identity, Input, LinkId, LoadSample, LogTicket, Output};
+use mutirao_core::{Core, Input, Startup};
+use mutirao_state_machine::{Command, Config, Identity, LinkId, LoadSample, LogTicket, Output};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, GroupPresence, Heartbeat, HeartbeatAnswer, LoadReport, Message, NodesQuery, Permille,
@@ -88,8 +88,9 @@ fn play(bytes: &[u8]) -> Vec<Output> {
     let config = Config { peers, ..Config::default() };
     let mut now = Time::ZERO;
     let seed = u64::from(program.byte());
-    let mut node = Node::new(config, identity, seed, now).expect("lawful settings");
-    group::InitialGroup::of(first).apply(&mut node, seed, now);
+    let mut startup = Startup::new(config, identity, 1, seed).expect("lawful settings");
+    group::InitialGroup::of(first).apply(&mut startup, seed);
+    let mut node = Core::start(startup, Duration::ZERO, now).expect("a sound group");
     // Group writes that are not durable yet, oldest first.
     let mut unwritten = VecDeque::new();
     let mut proofs = group::FuzzProofs::default();
@@ -190,13 +191,14 @@ fn play(bytes: &[u8]) -> Vec<Output> {
                 Input::Message { link: program.link(&opened), message: Message { id, body: body(&mut program) } }
             }
         };
-        let ticked = input == Input::Tick;
+        let ticked = matches!(input, Input::Tick);
         // A tick that changes the group makes another poll due immediately, so allow a few more ticks.
         for (nth, input) in std::iter::once(input).chain(std::iter::repeat_n(Input::Tick, 7)).enumerate() {
             if nth > 0 && !(ticked && node.deadline().is_some_and(|due| due <= now)) {
                 break;
             }
             node.handle(input, now);
+            node.handle(Input::Settle, now);
             while let Some(output) = node.poll_output() {
                 match &output {
                     Output::Open { link, .. } => connecting.push_back(*link),
@@ -213,11 +215,10 @@ fn play(bytes: &[u8]) -> Vec<Output> {
                 assert!(trace.len() < 1_000_000, "one program never makes that much");
             }
         }
-        node.check_invariants();
         if ticked {
             assert!(node.deadline().is_none_or(|due| due > now), "a few ticks leave nothing due");
         }
-        let registry = node.registry(now);
+        let registry = node.view().registry_rows(now);
         assert!(registry.is_sorted_by(|a, b| a.key < b.key), "each key stands once, in order");
         opened.truncate(64);
     }

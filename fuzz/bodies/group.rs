@@ -7,10 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_core::Node;
+use mutirao_core::Startup;
 use mutirao_group::AgreementConfig;
 use mutirao_state_machine::{LinkId, Membership, StoredGroup};
-use mutirao_wire::time::Time;
 use mutirao_wire::{
     Admission, Admit, Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Body, Command, Elect, ElectKind, ElectVote,
     Envelope, GroupId, Json, LeaseAction, LeaseRequest, LedgerEntry, LedgerItem, MembersAction, NewMember, Proof,
@@ -45,14 +44,14 @@ impl InitialGroup {
     }
 
     /// Enables consensus on the node with this initial state.
-    pub(super) fn apply(self, node: &mut Node, seed: u64, now: Time) {
+    pub(super) fn apply(self, startup: &mut Startup, seed: u64) {
         let stored = match self {
             InitialGroup::Alone => return,
             InitialGroup::Fresh => StoredGroup::fresh(id("0000000000")),
             InitialGroup::OneOfThree => stored(3),
             InitialGroup::Founder => stored(1),
         };
-        node.agree(AgreementConfig::default(), stored, [7; 32], seed, now).expect("it is sound");
+        startup.group(AgreementConfig::default(), stored, [7; 32], seed);
     }
 }
 

@@ -5,14 +5,14 @@
 //! # How to drive a node
 //!
 //! [`Core::start`] creates a running node from a [`Startup`], which holds the settings and the persisted state. Three
-//! methods then drive it: [`Core::handle`] takes a [`CoreInput`], [`Core::poll_output`] returns the next
-//! [`CoreOutput`], and [`Core::deadline`] gives the latest time for the next [`Input::Tick`]. Early ticks are harmless.
+//! methods then drive it: [`Core::handle`] takes a [`Input`], [`Core::poll_output`] returns the next
+//! [`Output`], and [`Core::deadline`] gives the latest time for the next [`Input::Tick`]. Early ticks are harmless.
 //! `now` must never go backwards. All reads go through [`Core::view`].
 //!
 //! ```text
 //!   loop {
 //!       wait for events, at most until core.deadline()
-//!       for each of their inputs, and then for CoreInput::Settle:
+//!       for each of their inputs, and then for Input::Settle:
 //!           core.handle(input, now)
 //!           while let Some(output) = core.poll_output() { carry it out }
 //!   }
@@ -22,10 +22,9 @@
 //! [`Input::Tick`], so that an answer that has already arrived is not treated as timed out.
 //!
 //! The event loop in `runtime` and the simulator in `sim` drive nodes in this way, and "event loop" in this crate means
-//! either of them. Neither can reach the [`Node`] inside a [`Core`]. That type is exported only for the published
-//! library, and its API is frozen.
+//! either of them.
 //!
-//! [`Input::Tick`]: mutirao_state_machine::Input::Tick
+//! [`Output`]: mutirao_state_machine::Output
 
 mod events;
 mod load;
@@ -37,6 +36,6 @@ mod tests;
 pub use mutirao_queue::queue::DependencyJob;
 pub use mutirao_worker::{LendingBlock, LifetimeLimits, WorkerAdjustment, WorkerExitReason};
 pub use node::{
-    AllocationBacklog, Core, CoreInput, CoreOutput, CoreView, FileEvent, FilePush, ForbiddenRequest, InputContent,
-    LoginAnnouncement, Node, PendingWorker, SERVICES_LINK, ServiceCall, Startup, Statistics,
+    AllocationBacklog, Core, CoreView, FileEvent, ForbiddenRequest, Input, InputContent, LoginAnnouncement,
+    PendingWorker, SERVICES_LINK, ServiceCall, Startup, Statistics,
 };

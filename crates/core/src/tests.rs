@@ -4,15 +4,14 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use crate::node::{Input, Node};
 use mutirao_loans::whole::LoanConfig;
-use mutirao_state_machine::{Command, Config, ConfigError, Identity, Input, LinkId, LoadConfig, Output, QueueConfig};
+use mutirao_state_machine::{Command, Config, ConfigError, Identity, LinkId, LoadConfig, Output, QueueConfig};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, Durability, ErrorCode, EventKind, GroupPresence, Heartbeat, HeartbeatAnswer, Learnt, LoadReport,
     Message, NodesQuery, Presence, Role, ServerId, Status,
 };
-
-use crate::Node;
 
 /// A node under test, with a virtual clock and its unread outputs.
 struct NodeDriver {

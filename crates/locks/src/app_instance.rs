@@ -7,9 +7,10 @@ use std::time::Duration;
 use std::{env, io, thread};
 
 use crossbeam_channel::bounded;
-use mutirao_group::apps::{GRACE, KillDeadlines, ProcessEvent, ProcessLaunch};
+use mutirao_group::apps::GRACE;
 use mutirao_process::tree::{self, KillSchedule, ProcessTree, TreeExit, TreeOptions};
 use mutirao_runtime::instances::{ProcessEventFn, WatchedProcess};
+use mutirao_state_machine::processes::{KillDeadlines, ProcessEvent, ProcessLaunch};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 

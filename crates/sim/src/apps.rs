@@ -20,9 +20,9 @@
 
 use std::time::Duration;
 
-use mutirao_core::CoreInput;
-use mutirao_group::apps::{KillDeadlines, ProcessCommand, ProcessEvent, ProcessLaunch};
+use mutirao_core::Input;
 use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
+use mutirao_state_machine::processes::{KillDeadlines, ProcessCommand, ProcessEvent, ProcessLaunch};
 use mutirao_wire::Body;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
@@ -201,7 +201,7 @@ impl World {
             .then(|| machine.instances.remove(&key))
             .map(|_| ProcessEvent::Ended(Cause::Other, "ended".to_owned()));
         match event.or(ended).filter(|_| machine.incarnation == key.0) {
-            Some(event) => self.deliver(host, MachineEvent::Input(CoreInput::Process(key.1, event))),
+            Some(event) => self.deliver(host, MachineEvent::Input(Input::Process(key.1, event))),
             None => Ok(()),
         }
     }

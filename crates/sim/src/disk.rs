@@ -11,10 +11,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_core::CoreInput;
+use mutirao_core::Input;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{
-    GroupWrite, Input, JobNumber, JobSpec, JobWrite, LogTicket, StoredGroup, StoredJob, StoredState, Ticket,
+    GroupWrite, JobNumber, JobSpec, JobWrite, LogTicket, StoredGroup, StoredJob, StoredState, Ticket,
 };
 use mutirao_wire::shared::Entry;
 use mutirao_wire::time::Time;
@@ -44,11 +44,11 @@ impl DiskWrite {
     }
 
     /// The input that tells the master that this write and all earlier ones are durable.
-    fn ack(&self) -> CoreInput {
+    fn ack(&self) -> Input {
         match self {
-            DiskWrite::Job(through, _) => Input::Written { through: *through }.into(),
-            DiskWrite::Group(through, _) => Input::GroupWritten { through: *through }.into(),
-            DiskWrite::Values(_) => CoreInput::ValuesStored(Ok(())),
+            DiskWrite::Job(through, _) => Input::Written { through: *through },
+            DiskWrite::Group(through, _) => Input::GroupWritten { through: *through },
+            DiskWrite::Values(_) => Input::ValuesStored(Ok(())),
         }
     }
 }
@@ -136,7 +136,7 @@ impl SimDisk {
     }
 
     /// Deliberate fault: reports all waiting writes as durable, although they are not.
-    pub(super) fn ack_without_sync(&mut self, log: DiskLog) -> Option<CoreInput> {
+    pub(super) fn ack_without_sync(&mut self, log: DiskLog) -> Option<Input> {
         let waiting = &self.queues[log as usize].waiting;
         let jobs = waiting.iter().filter_map(|write| match write {
             DiskWrite::Job(_, write) => Some(write.number()),
@@ -177,7 +177,7 @@ impl SimDisk {
         log: DiskLog,
         now: Time,
         rng: &mut SimRng,
-    ) -> Result<(Vec<CoreInput>, bool), String> {
+    ) -> Result<(Vec<Input>, bool), String> {
         let fails = now < self.failing_until && rng.chance(80);
         let queue = &mut self.queues[log as usize];
         queue.busy = false;
@@ -185,7 +185,7 @@ impl SimDisk {
         let mut reports = Vec::new();
         if fails && log == DiskLog::Group {
             if !std::mem::replace(&mut queue.reported_failing, true) {
-                reports.push(Input::GroupTrouble { reason: Some(reason()) }.into());
+                reports.push(Input::GroupTrouble { reason: Some(reason()) });
             }
             return Ok((reports, true));
         }
@@ -193,14 +193,14 @@ impl SimDisk {
         if fails
             && let (Some(DiskWrite::Job(from, _)), Some(DiskWrite::Job(through, _))) = (batch.front(), batch.back())
         {
-            reports.push(Input::WriteFailed { from: *from, through: *through, reason: reason() }.into());
+            reports.push(Input::WriteFailed { from: *from, through: *through, reason: reason() });
             return Ok((reports, true));
         }
         if fails && log == DiskLog::Values {
-            return Ok((vec![CoreInput::ValuesStored(Err(reason()))], true));
+            return Ok((vec![Input::ValuesStored(Err(reason()))], true));
         }
         if std::mem::take(&mut queue.reported_failing) {
-            reports.push(Input::GroupTrouble { reason: None }.into());
+            reports.push(Input::GroupTrouble { reason: None });
         }
         reports.extend(batch.back().map(DiskWrite::ack));
         batch.into_iter().try_for_each(|write| self.store(write, now))?;

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use mutirao_state_machine::{Command, Input, LoadSample};
+use mutirao_core::Input;
+use mutirao_state_machine::{Command, LoadSample};
 use mutirao_wire::Permille;
 use mutirao_wire::time::Time;
 
@@ -105,7 +106,7 @@ impl World {
             }
             16 => {
                 let cpu = Permille::new(rng.between(0, 1000));
-                self.deliver(master, MachineEvent::Input(Input::LoadSample(LoadSample { cpu, memory: cpu }).into()))?;
+                self.deliver(master, MachineEvent::Input(Input::LoadSample(LoadSample { cpu, memory: cpu })))?;
             }
             _ => {
                 for n in 0..8_u8 {
@@ -135,7 +136,7 @@ impl World {
 
     pub(super) fn request_stop(&mut self, host: HostId) -> InvariantResult {
         self.machines[host].mark_stopping();
-        self.deliver(host, MachineEvent::Input(Input::Command(Command::Stop).into()))
+        self.deliver(host, MachineEvent::Input(Input::Command(Command::Stop)))
     }
 
     /// Crashes a machine and wipes its data directory, or restores an old copy. This removes the member from its

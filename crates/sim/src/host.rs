@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
-use mutirao_core::{Core, CoreInput, CoreOutput};
+use mutirao_core::{Core, Input};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::links::outbound_session;
-use mutirao_state_machine::{Input, JobNumber, JobWrite, LinkId, Output};
+use mutirao_state_machine::{JobNumber, JobWrite, LinkId, Output};
 use mutirao_wire::gossip::{MAX_PACKET_BYTES, Packet};
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
@@ -108,7 +108,7 @@ pub(super) struct NativeHost {
     next_accepted: u64,
     dialects: DialectMemory,
     /// Pending requests for the disk and the executor.
-    pub(super) requests: Vec<CoreOutput>,
+    pub(super) requests: Vec<Output>,
     pub(super) observations: Vec<NodeObservation>,
     pub(super) stopped: bool,
     /// The description of an invariant that this node has violated, if any.
@@ -168,9 +168,8 @@ impl NativeHost {
     }
 
     /// Passes one input to the node. Call [`NativeHost::settle`] after the last input of a series.
-    pub(super) fn handle_input(&mut self, input: impl Into<CoreInput>, context: &mut SimContext) {
-        let input = input.into();
-        if let CoreInput::ValuesStored(result) = &input {
+    pub(super) fn handle_input(&mut self, input: Input, context: &mut SimContext) {
+        if let Input::ValuesStored(result) = &input {
             self.observations.push(NodeObservation::ValuesStored { is_ok: result.is_ok() });
         }
         self.node.handle(input, self.clock.at(context.now));
@@ -180,13 +179,13 @@ impl NativeHost {
     /// Ends a series of inputs, like the end of an event loop iteration in `runtime`.
     pub(super) fn settle(&mut self, context: &mut SimContext) {
         self.resume_reading(context);
-        self.handle_input(CoreInput::Settle, context);
+        self.handle_input(Input::Settle, context);
         for link in self.node.view().watchers_behind() {
             // Simulated connections are always writable, so let the node send to each lagging watcher until it has
             // nothing more to send.
             loop {
                 let sent = self.observations.len();
-                self.handle_input(CoreInput::WatcherWritable(link), context);
+                self.handle_input(Input::WatcherWritable(link), context);
                 if self.observations.len() == sent {
                     break;
                 }
@@ -255,7 +254,7 @@ impl NativeHost {
             }
             NetworkEvent::Datagram { port: UdpPort::Gossip, bytes, .. } => {
                 if let Some(packet) = Packet::decode(&bytes) {
-                    self.handle_input(CoreInput::Packet(Box::new(packet)), context);
+                    self.handle_input(Input::Packet(Box::new(packet)), context);
                 }
             }
             NetworkEvent::Datagram { from, port: UdpPort::Discovery, bytes } => {
@@ -326,7 +325,7 @@ impl NativeHost {
             let remote = SocketAddr::new(address(from).ip(), 40_000);
             self.handle_input(Input::LinkOpened { link, local, remote }, context);
             if let Some(grant) = context.plan.slots.token_of(from) {
-                self.handle_input(CoreInput::Neighbour(link, Box::new(grant)), context);
+                self.handle_input(Input::Neighbour(link, Box::new(grant)), context);
             }
         }
         self.observations.push(NodeObservation::Received { link, from, body: message.body.bare().clone() });
@@ -341,12 +340,7 @@ impl NativeHost {
     /// Carries out the node's outputs, and queues those meant for the disk or the executor.
     fn drain_outputs(&mut self, context: &mut SimContext) {
         while let Some(output) = self.node.poll_output() {
-            match output {
-                CoreOutput::Basic(output) => self.perform(output, context),
-                CoreOutput::Packet(to, packet) => self.send_packet(host_at(&Address::of(to)), &packet, context),
-                CoreOutput::DropWatcher(link) => self.disconnect(link, "it watches too slowly", context),
-                request => self.requests.push(request),
-            }
+            self.perform(output, context);
         }
     }
 
@@ -401,10 +395,12 @@ impl NativeHost {
                     context.network.send_datagram(host, to, UdpPort::Discovery, &bytes, context.now);
                 }
             }
+            Output::Packet(to, packet) => self.send_packet(host_at(&Address::of(to)), &packet, context),
+            Output::DropWatcher(link) => self.disconnect(link, "it watches too slowly", context),
             Output::Stopped => self.stopped = true,
             request => {
                 self.observations.extend(stored_job(&request).map(NodeObservation::JobStored));
-                self.requests.push(CoreOutput::Basic(request));
+                self.requests.push(request);
             }
         }
     }

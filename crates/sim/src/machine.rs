@@ -3,14 +3,14 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_core::{Core, CoreInput, CoreView, Startup};
+use mutirao_core::{Core, CoreView, Input, Startup};
 use mutirao_group::apps::WorkerIncarnation;
-use mutirao_loans::course::CourseState;
 use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::course_state::CourseState;
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::masters::ExpectedMaster;
-use mutirao_state_machine::{Config, Identity, Input, QueueConfig, RestoreHistory, WorkerConfig};
+use mutirao_state_machine::{Config, Identity, QueueConfig, RestoreHistory, WorkerConfig};
 use mutirao_wire::course::SUM_RANGE;
 use mutirao_wire::slots::{FEATURES_METHOD, GUEST_METHOD, ISOLATED_METHOD};
 use mutirao_wire::time::Time;
@@ -43,7 +43,7 @@ pub(super) enum MachineEvent {
     /// An event from the network.
     Arrival(NetworkEvent),
     /// An input for the node, from the disk or the executor.
-    Input(CoreInput),
+    Input(Input),
     /// The program's deadline has been reached.
     Tick,
 }
@@ -166,9 +166,7 @@ impl SimMachine {
                 let it = Box::new(NativeHost::new(host, self.clock, self.node_from_disk(host, context)?));
                 self.process = MachineProcess::Node { it, paused: None, inbox: VecDeque::new() };
                 let is_worker = matches!(context.plan.programs[host], SimProgram::Worker { .. });
-                return Ok(MachineEvent::Input(
-                    if is_worker { offers(host, &context.plan) } else { Input::Tick }.into(),
-                ));
+                return Ok(MachineEvent::Input(if is_worker { offers(host, &context.plan) } else { Input::Tick }));
             }
             SimProgram::ThirdPartyMaster(behaviour) => {
                 Box::new(ThirdPartyMaster::new(host, self.incarnation, behaviour, context))

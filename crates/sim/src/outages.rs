@@ -7,8 +7,9 @@
 
 use std::time::Duration;
 
+use mutirao_core::Input;
 use mutirao_state_machine::grace_policy::GracePolicy;
-use mutirao_state_machine::{Input, LinkId, Outcome, Output, RunId};
+use mutirao_state_machine::{LinkId, Outcome, Output, RunId};
 use mutirao_wire::{JobStatus, Json, decode};
 use serde_json::json;
 
@@ -112,7 +113,7 @@ impl OutageLab {
     }
 
     fn deliver(&mut self, host: HostId, input: Input) {
-        self.world.deliver(host, MachineEvent::Input(input.into())).unwrap();
+        self.world.deliver(host, MachineEvent::Input(input)).unwrap();
     }
 
     fn switch_on(&mut self, host: HostId) {
@@ -340,9 +341,7 @@ fn nothing_waits_for_a_revoked_neighbour() {
     lab.world.cut_between(HOME, 1, true);
     lab.advance(SECOND * 20);
     for (host, neighbour) in [(HOME, "lab1"), (1, "lab0")] {
-        lab.world
-            .deliver(host, MachineEvent::Input(mutirao_core::CoreInput::NeighbourRevoked(neighbour.into())))
-            .unwrap();
+        lab.world.deliver(host, MachineEvent::Input(Input::NeighbourRevoked(neighbour.into()))).unwrap();
     }
     lab.advance(SECOND * 15);
     assert_eq!(lab.workers(), [lab.worker + 1]);

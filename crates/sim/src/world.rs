@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use mutirao_core::{CoreInput, CoreOutput};
-use mutirao_group::apps::ProcessEvent;
-use mutirao_state_machine::{Input, Output, Run, RunId};
+use mutirao_core::Input;
+use mutirao_state_machine::processes::ProcessEvent;
+use mutirao_state_machine::{Output, Run, RunId};
 use mutirao_wire::time::Time;
 
 use super::context::{InvariantResult, SimContext};
@@ -199,7 +199,7 @@ impl World {
             (MachineProcess::Down, _) | (MachineProcess::Node { paused: Some(_), .. }, MachineEvent::Tick) => {}
             (MachineProcess::Node { paused: Some(_), inbox, .. }, event) => inbox.push_back(event),
             (MachineProcess::Node { it, .. }, event) => {
-                it.handle_input(CoreInput::WallClock(wall), context);
+                it.handle_input(Input::WallClock(wall), context);
                 let has_connected = matches!(event, MachineEvent::Arrival(NetworkEvent::Connected { .. }));
                 match event {
                     MachineEvent::Arrival(arrival) => it.on_arrival(arrival, context),
@@ -248,7 +248,7 @@ impl World {
         // Carry out app process commands before running the oracles, so that they see a process as soon as it is
         // started.
         let (commands, requests): (Vec<_>, Vec<_>) =
-            requests.into_iter().partition(|request| matches!(request, CoreOutput::Process(..)));
+            requests.into_iter().partition(|request| matches!(request, Output::Process(..)));
         commands.into_iter().try_for_each(|command| self.perform(host, command))?;
         let (mut oracles, world) = self.oracles();
         oracles.try_for_each(|oracle| oracle.check_step(host, &observations, &world))?;
@@ -262,61 +262,22 @@ impl World {
     }
 
     /// Carries out a node's request to its disk or executor.
-    fn perform(&mut self, host: HostId, request: CoreOutput) -> InvariantResult {
-        let context = &mut self.context;
-        let machine = &mut self.machines[host];
-        match request {
-            CoreOutput::Basic(request) => self.perform_basic(host, request),
-            CoreOutput::Process(process, command) => self.handle_process_command(host, process, command),
-            CoreOutput::StoreValues(batch) => {
-                let wall = machine.wall(context.now);
-                let local = machine.clock.at(context.now);
-                self.write(host, DiskWrite::Values(batch.iter().map(|record| (wall, record.entry(local))).collect()))
-            }
-            CoreOutput::StoreCourseState(state) => {
-                machine.pending_course_state = Some(*state);
-                let done = context.random_time(0, 300);
-                context.schedule_at(done, SimStep::CourseStateStored { host, incarnation: machine.incarnation });
-                Ok(())
-            }
-            CoreOutput::StoreCredit(_) => {
-                machine.guests = machine.node().map(|node| node.guests_to_persist());
-                Ok(())
-            }
-            CoreOutput::CaughtUp => {
-                machine.restore_history.is_catching_up = false;
-                Ok(())
-            }
-            CoreOutput::ArchiveGroup => self.archive_group(host),
-            CoreOutput::StoreExpectedMasters(occupants) if context.plan.is_exercise => {
-                machine.expected_masters = occupants;
-                Ok(())
-            }
-            // Simulations other than classroom exercises need not persist which master is expected at each address,
-            // because in them an address is never reused by another cluster.
-            CoreOutput::StoreExpectedMasters(_) => Ok(()),
-            // A checkpoint implies a file set.
-            CoreOutput::ReleaseFiles(_) if context.plan.gpus.is_some() => Ok(()),
-            other => Err(format!("host {host} requests {other:?}, but simulated jobs have no files")),
-        }
-    }
-
-    fn perform_basic(&mut self, host: HostId, request: Output) -> InvariantResult {
+    fn perform(&mut self, host: HostId, request: Output) -> InvariantResult {
         self.context.add_to_trace(&request);
         if let (Some(commands), Output::Start(_) | Output::StopRun { .. }) = (&mut self.run_commands, &request) {
             commands.push((host, request));
             return Ok(());
         }
+        let context = &mut self.context;
+        let machine = &mut self.machines[host];
         match request {
-            Output::Write { write, .. } if self.context.plan.jobs.count == 0 => {
+            Output::Write { write, .. } if context.plan.jobs.count == 0 => {
                 Err(format!("master {host} has no jobs, but requests {write:?}"))
             }
             Output::Write { ticket, write } => self.write(host, DiskWrite::Job(ticket, *write)),
             Output::WriteGroup { ticket, write } => self.write(host, DiskWrite::Group(ticket, write)),
             Output::Start(run) => self.start_run(host, &run),
             Output::StopRun { run } => {
-                let context = &mut self.context;
-                let machine = &mut self.machines[host];
                 if let Some(attempt) = machine.executor.attempt(run) {
                     context.oracles.jobs.attempts.record_dropped(attempt, host);
                 }
@@ -329,7 +290,38 @@ impl World {
                 Ok(())
             }
             // Simulated nodes have no supervisor, and simulated runs print nothing.
-            _ => Ok(()),
+            Output::Report(_) | Output::Taken { .. } => Ok(()),
+            Output::Process(process, command) => self.handle_process_command(host, process, command),
+            Output::StoreValues(batch) => {
+                let wall = machine.wall(context.now);
+                let local = machine.clock.at(context.now);
+                self.write(host, DiskWrite::Values(batch.iter().map(|record| (wall, record.entry(local))).collect()))
+            }
+            Output::StoreCourseState(state) => {
+                machine.pending_course_state = Some(*state);
+                let done = context.random_time(0, 300);
+                context.schedule_at(done, SimStep::CourseStateStored { host, incarnation: machine.incarnation });
+                Ok(())
+            }
+            Output::StoreCredit(_) => {
+                machine.guests = machine.node().map(|node| node.guests_to_persist());
+                Ok(())
+            }
+            Output::CaughtUp => {
+                machine.restore_history.is_catching_up = false;
+                Ok(())
+            }
+            Output::ArchiveGroup => self.archive_group(host),
+            Output::StoreExpectedMasters(occupants) if context.plan.is_exercise => {
+                machine.expected_masters = occupants;
+                Ok(())
+            }
+            // Simulations other than classroom exercises need not persist which master is expected at each address,
+            // because in them an address is never reused by another cluster.
+            Output::StoreExpectedMasters(_) => Ok(()),
+            // A checkpoint implies a file set.
+            Output::ReleaseFiles(_) if context.plan.gpus.is_some() => Ok(()),
+            other => Err(format!("host {host} requests {other:?}, but simulated jobs have no files")),
         }
     }
 
@@ -357,7 +349,7 @@ impl World {
         if self.context.plan.injected != Planted::MadeUpResults || !self.context.rng.chance(10) {
             self.context.oracles.jobs.record_result(computed, false);
         }
-        self.deliver(host, MachineEvent::Input(Input::Finished { run, outcome }.into()))
+        self.deliver(host, MachineEvent::Input(Input::Finished { run, outcome }))
     }
 
     fn write(&mut self, host: HostId, write: DiskWrite) -> InvariantResult {
@@ -405,10 +397,10 @@ impl World {
         if self.context.faults_stopped_at.is_none() && self.context.rng.chance(5) {
             self.context.tally.failed_writes += 1;
             return self
-                .deliver(host, MachineEvent::Input(CoreInput::CourseStateStored(Err("the disk is full".to_owned()))));
+                .deliver(host, MachineEvent::Input(Input::CourseStateStored(Err("the disk is full".to_owned()))));
         }
         machine.course_state = state;
-        self.deliver(host, MachineEvent::Input(CoreInput::CourseStateStored(Ok(()))))
+        self.deliver(host, MachineEvent::Input(Input::CourseStateStored(Ok(()))))
     }
 
     fn start(&mut self, host: HostId) -> InvariantResult {

@@ -13,7 +13,16 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Message, RequestId};
 
 use super::links::LinkOwner;
-use super::{Input, LinkId, Output};
+use super::{LinkId, Output};
+
+/// What happens on a connection that a [`RequestTracker`] has opened.
+#[derive(Debug)]
+pub enum LinkEvent {
+    Opened,
+    /// It was refused or has ended, for this reason.
+    Closed(String),
+    Message(Message),
+}
 use crate::contract::{Effect, Outbox, StateMachine};
 
 /// The timeout for connecting, and for an answer on a shared connection.
@@ -191,15 +200,12 @@ impl<P> RequestTracker<P> {
         Some(link)
     }
 
-    /// Handles an input about a connection that this tracker has opened.
-    pub fn on_input(&mut self, input: Input, now: Time) {
-        match input {
-            Input::LinkOpened { link, .. } => self.on_opened(link),
-            Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason } => {
-                self.on_closed(link, &reason, now)
-            }
-            Input::Message { link, message } => _ = self.on_answer(link, message, now),
-            _ => {}
+    /// Handles an event on a connection that this tracker has opened.
+    pub fn on_link(&mut self, link: LinkId, event: LinkEvent, now: Time) {
+        match event {
+            LinkEvent::Opened => self.on_opened(link),
+            LinkEvent::Closed(reason) => self.on_closed(link, &reason, now),
+            LinkEvent::Message(message) => _ = self.on_answer(link, message, now),
         }
     }
 

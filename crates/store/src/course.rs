@@ -2,7 +2,7 @@
 
 use std::io;
 
-use mutirao_loans::course::CourseState;
+use mutirao_state_machine::course_state::CourseState;
 use serde::{Deserialize, Serialize};
 
 use super::DataDir;

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
-use mutirao_peers::values::ValueBatch;
+use mutirao_state_machine::value_record::ValueBatch;
 use mutirao_wire::shared::Entry;
 use mutirao_wire::time::Time;
 
@@ -202,7 +202,7 @@ impl<T: Fn(Result<(), String>, bool)> LogBackend<(), ValuesWrite> for (ValueStor
 
 #[cfg(test)]
 mod tests {
-    use mutirao_peers::values::ValueRecord;
+    use mutirao_state_machine::value_record::ValueRecord;
     use mutirao_wire::shared::Version;
 
     use super::*;

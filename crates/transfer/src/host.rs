@@ -5,10 +5,10 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use mutirao_auth::{Secret, TokenAuthority};
-use mutirao_core::{CoreInput, CoreView, FileEvent};
+use mutirao_core::{CoreView, FileEvent, Input};
 use mutirao_files::link::disconnect_error;
 use mutirao_service::Workspace;
-use mutirao_state_machine::{Input, LinkId, Outcome, Run, RunId};
+use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
 use mutirao_transport::Certificates;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
@@ -23,7 +23,7 @@ pub trait TransferHost {
 
     /// Passes an input to the core immediately, so that [`Self::view`] shows its effect. Only a [`TransferHandler`] and
     /// [`Transfers::report_slow_inputs`] may call this, because the loop carries out the core's outputs after them.
-    fn notify_core(&mut self, input: CoreInput);
+    fn notify_core(&mut self, input: Input);
 
     /// Passes an input to the core at the end of this loop iteration.
     fn defer(&mut self, input: Input);
@@ -109,7 +109,7 @@ pub struct Transfers<'a> {
 impl Transfers<'_> {
     /// Tells the core what has happened to the files of an attempt.
     pub(crate) fn notify_file_event(&mut self, attempt: Attempt, event: FileEvent) {
-        self.host.notify_core(CoreInput::Files(Box::new(attempt), event));
+        self.host.notify_core(Input::Files(Box::new(attempt), event));
     }
 
     /// Runs `step` on a background thread, and later `then` on the event loop with its result, or with an error if no

@@ -71,7 +71,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use mutirao_auth::nonce;
-use mutirao_core::{FileEvent, FilePush};
+use mutirao_core::FileEvent;
 use mutirao_files::after::DependencyLayout;
 use mutirao_files::datasets::DatasetCache;
 use mutirao_files::link::LinkPool;
@@ -83,7 +83,7 @@ use mutirao_files::{MemoCache, Object};
 use mutirao_service::setup::SetupCache;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::grace_policy::GracePolicy;
-use mutirao_state_machine::{Config, RunId};
+use mutirao_state_machine::{Config, FilePush, RunId};
 use mutirao_store::files::{DATASETS, FILES, FileStore, SETUPS, WORK};
 use mutirao_store::{Cipher, DataDir};
 use mutirao_wire::checkpoint::DEFAULT_MAX_STOP_WITHIN;
@@ -386,7 +386,7 @@ impl TransferState {
         self.max_stop_within = max_stop_within.unwrap_or(DEFAULT_MAX_STOP_WITHIN);
     }
 
-    /// Queues a file set for replication. The core gets the result as [`mutirao_core::CoreInput::FilesPushed`].
+    /// Queues a file set for replication. The core gets the result as [`mutirao_core::Input::FilesPushed`].
     pub fn queue_push(&mut self, push: FilePush) {
         self.pushes.push_back(push);
     }

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mutirao_core::{CoreInput, FileEvent, InputContent};
+use mutirao_core::{FileEvent, Input, InputContent};
 use mutirao_files::{LARGE_BYTES, Object};
 use mutirao_sorted::SliceOrder;
 use mutirao_wire::files::INPUTS;
@@ -79,12 +79,12 @@ impl SharedFiles {
     }
 
     fn report_transfer(&self, attempt: &Attempt, is_upload: bool, bytes: u64, took: Duration) {
-        let input = CoreInput::Files(Box::new(attempt.clone()), FileEvent::Transferred { is_upload, bytes, took });
+        let input = Input::Files(Box::new(attempt.clone()), FileEvent::Transferred { is_upload, bytes, took });
         self.mailbox.notify(|transfers| transfers.host.notify_core(input));
     }
 
     fn report_cached(&self, attempt: &Attempt, contents: Vec<InputContent>) {
-        let input = CoreInput::Cached(Box::new((attempt.clone(), contents)));
+        let input = Input::Cached(Box::new((attempt.clone(), contents)));
         self.mailbox.notify(|transfers| transfers.host.notify_core(input));
     }
 }
@@ -112,7 +112,7 @@ impl Transfers<'_> {
             Ok(found)
         };
         self.spawn_blocking(look_up, |transfers, found| {
-            transfers.host.notify_core(CoreInput::InputsFound(found.unwrap_or_else(|_| vec![Vec::new()])));
+            transfers.host.notify_core(Input::InputsFound(found.unwrap_or_else(|_| vec![Vec::new()])));
         });
     }
 }

@@ -7,12 +7,13 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_core::{CoreInput, FilePush};
+use mutirao_core::Input;
 use mutirao_files::STALL_TIMEOUT;
 use mutirao_files::link::{HasPlainInputs, LinkPool, LinkRequest, TransferLink, TransferPeer};
 use mutirao_files::sets::RemoteFolder;
 use mutirao_files::store::Folder;
 use mutirao_os::wall_clock;
+use mutirao_state_machine::FilePush;
 use mutirao_transport::Certificates;
 use mutirao_wire::Address;
 use mutirao_wire::checkpoint::series_of;
@@ -87,7 +88,7 @@ impl Transfers<'_> {
                 transfers.files.active_pushes -= 1;
                 transfers
                     .host
-                    .notify_core(CoreInput::FilesPushed(Box::new(push), result.map_err(|error| error.to_string())));
+                    .notify_core(Input::FilesPushed(Box::new(push), result.map_err(|error| error.to_string())));
             },
         );
     }

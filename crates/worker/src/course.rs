@@ -15,10 +15,11 @@
 use std::time::Duration;
 
 use mutirao_loans::course::{
-    CourseSettings, CourseWorkerState, DialectProbes, EnvelopeStamper, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT,
-    MAX_SENDS, REQUEST_TIMEOUT, TASK_TIMEOUT,
+    CourseSettings, DialectProbes, EnvelopeStamper, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_SENDS, REQUEST_TIMEOUT,
+    TASK_TIMEOUT,
 };
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::course_state::CourseWorkerState;
 use mutirao_state_machine::{LogLevel, Run, StateMachine};
 use mutirao_wire::course::{Assignment, Envelope, Loan, Master, Party, Payload, Range, SUM_RANGE, TaskResult};
 use mutirao_wire::time::Time;

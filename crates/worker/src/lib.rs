@@ -78,7 +78,7 @@ pub enum WorkerNotice {
     /// The worker has finished draining and has signed off from its master. The node should stop.
     Drained,
     /// Persist the state that the worker reports to a home master of generation 2026/2.
-    StoreCourseState(mutirao_loans::course::CourseWorkerState),
+    StoreCourseState(mutirao_state_machine::course_state::CourseWorkerState),
     /// Send this message of generation 2026/2 once every earlier [`WorkerNotice::StoreCourseState`] has been persisted.
     SendCourse(LinkId, Box<mutirao_wire::course::Envelope>),
     /// Resend this unacknowledged `task_result` on a separate connection.

@@ -330,8 +330,9 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
+    use crate::Input;
     use mutirao_loans::whole::{LoanConfig, LoanCounts};
-    use mutirao_state_machine::{Config, Identity, Input, Output, PeerHint, QueueConfig};
+    use mutirao_state_machine::{Config, Identity, Output, PeerHint, QueueConfig};
     use mutirao_wire::{
         Durability, HeartbeatAnswer, LoanAnswer, LoanForm, LoanRequest, LoanState, Message, MoveKind, NativeWorker,
         Registration, Release, RequestId, ServiceName, ServiceOffer,

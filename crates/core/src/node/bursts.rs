@@ -3,8 +3,9 @@
 //! The answers are the same as if the inputs arrived one by one, but the node *settles* (assigns jobs and does its
 //! other follow-up work) only once for all of them.
 
+use crate::Input;
+use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
-use mutirao_state_machine::{Input, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Message};
 
@@ -14,7 +15,7 @@ impl Node {
     /// Like [`Node::handle`], for one of several inputs that arrive together. Work that can be done once for all of
     /// them, such as assigning jobs, may be left to the next [`Node::handle`] or [`Node::settle`]. Call one of the two
     /// before you call [`Node::deadline`]. All other outputs are available at once, in the same order.
-    pub fn handle_one_of_many(&mut self, input: Input, now: Time) {
+    pub(crate) fn handle_one_of_many(&mut self, input: Input, now: Time) {
         let (link, turn, Message { id, body }) = match input {
             Input::Message { link, message } if is_batchable(link, &message) => (link, None, message),
             Input::Request { link, turn, message } if is_batchable(link, &message) => (link, Some(turn), message),

@@ -244,7 +244,8 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
-    use mutirao_state_machine::{Config, Identity, Input, LinkId, LoadConfig, LoadSample, Outcome, QueueConfig};
+    use crate::Input;
+    use mutirao_state_machine::{Config, Identity, LinkId, LoadConfig, LoadSample, Outcome, QueueConfig};
     use mutirao_wire::{
         CallAnswer, Durability, GroupPresence, HeartbeatAnswer, Json, LoadReport, Permille, Presence, Role, ServerId,
         Submit,

@@ -7,9 +7,10 @@
 
 use std::time::Duration;
 
+use crate::Input;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::ring_set::earlier;
-use mutirao_state_machine::{Input, JobNumber, LogLevel, StateMachine};
+use mutirao_state_machine::{JobNumber, LogLevel, StateMachine};
 use mutirao_wire::time::{Backoff, Seconds, Time};
 
 use super::Node;
@@ -96,7 +97,7 @@ impl TickMonitor {
 
 impl Node {
     /// The latest time at which [`Input::Tick`] must be passed. `None` if no timer is pending.
-    pub fn deadline(&self) -> Option<Time> {
+    pub(crate) fn deadline(&self) -> Option<Time> {
         debug_assert!(!self.has_deferred_work, "unsettled work may have a deadline");
         // The regular wake-up detects process suspensions, which could cause false peer timeouts. A node without peers
         // does not need it.

@@ -141,11 +141,10 @@ impl DemandReporter<'_> {
 mod tests {
     use std::net::SocketAddr;
 
+    use crate::Input;
     use mutirao_loans::whole::{LoanConfig, LoanNotice};
     use mutirao_state_machine::masters::LoanPeer;
-    use mutirao_state_machine::{
-        Config, Effect, Identity, Input, LinkId, LoadConfig, Output, QueueConfig, StateMachine,
-    };
+    use mutirao_state_machine::{Config, Effect, Identity, LinkId, LoadConfig, Output, QueueConfig, StateMachine};
     use mutirao_wire::{
         Body, Durability, Epoch, Json, LoanAnswer, LoanId, Message, MoveKind, NativeWorker, OfferTerms, OfferedWorker,
         ServerId, ServiceOffer, Submit, WhyQuery, WorkerAlive,

@@ -53,7 +53,7 @@ pub(super) struct FileState {
     pub(super) released: Vec<ServiceName>,
     /// File sets whose complete files must be copied to another master. [`super::Node::on_files_pushed`] reports the
     /// result.
-    pub(super) pushes: Vec<super::FilePush>,
+    pub(super) pushes: Vec<mutirao_state_machine::FilePush>,
     /// On a worker: the jobs whose inputs should be fetched in advance.
     pub(super) prefetches: Vec<mutirao_wire::JobOrder>,
     pub(super) inspected: Option<(u64, bool)>,

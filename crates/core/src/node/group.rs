@@ -136,7 +136,8 @@ impl GroupHandler<'_> {
 mod tests {
     use std::time::Duration;
 
-    use mutirao_state_machine::{Config, Identity, Input, Output, QueueConfig};
+    use crate::Input;
+    use mutirao_state_machine::{Config, Identity, Output, QueueConfig};
     use mutirao_wire::{Durability, EventKind, ServerId, ServiceName, SettingName, Submit};
 
     use super::*;

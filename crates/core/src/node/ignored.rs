@@ -88,7 +88,8 @@ impl UnreadableLines<'_> {
 mod tests {
     use std::net::SocketAddr;
 
-    use mutirao_state_machine::{Config, Identity, Input, Output};
+    use crate::Input;
+    use mutirao_state_machine::{Config, Identity, Output};
     use mutirao_wire::{RequestId, ServerId};
 
     use super::*;

@@ -1,11 +1,11 @@
 //! Implements the node's less common inputs and outputs: gossip datagrams, app processes, files, and persisted state
-//! other than jobs. `CoreInput` and `CoreOutput` add these to the library's `Input` and `Output`.
+//! other than jobs. `Input` and `Output` add these to the library's `Input` and `Output`.
 
 use std::time::Duration;
 
-use mutirao_group::apps::ProcessEvent;
-use mutirao_loans::course::CourseState;
 use mutirao_peers::gossip::Gossip;
+use mutirao_state_machine::course_state::CourseState;
+use mutirao_state_machine::processes::ProcessEvent;
 use mutirao_wire::gossip::{Packet, WebServer};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Message};
@@ -16,7 +16,7 @@ use super::gossip::RequestPurpose;
 impl Node {
     /// Passes the wall-clock time since 1970, as read at `now`. A master needs it for fencing tokens and schedules. The
     /// wall clock may jump.
-    pub fn wall_clock(&mut self, unix: Duration, now: Time) {
+    pub(crate) fn wall_clock(&mut self, unix: Duration, now: Time) {
         self.course.stamper.wall_clock = (unix, now);
         self.history.usage.set_wall_clock(unix, now);
         if let Some(values) = &mut self.values {
@@ -73,7 +73,12 @@ impl Node {
     }
 
     /// Reports that pushed files are durable on the other master, or that the push failed.
-    pub(super) fn on_files_pushed(&mut self, push: &super::FilePush, result: Result<(), String>, now: Time) {
+    pub(super) fn on_files_pushed(
+        &mut self,
+        push: &mutirao_state_machine::FilePush,
+        result: Result<(), String>,
+        now: Time,
+    ) {
         self.run_input(now, |node, now| {
             if let Some(replicator) = &mut node.replicator {
                 replicator.on_files_pushed(&push.set, &push.to, result, now);

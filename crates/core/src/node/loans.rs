@@ -290,9 +290,10 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
+    use crate::Input;
     use mutirao_loans::whole::{LoanConfig, LoanCounts, LoanNotice, Saturation, WorkerLoans};
     use mutirao_state_machine::masters::LoanPeer;
-    use mutirao_state_machine::{Config, Effect, Identity, Input, Output, StateMachine};
+    use mutirao_state_machine::{Config, Effect, Identity, Output, StateMachine};
     use mutirao_wire::{
         Epoch, EventKind, GroupId, LentWorker, LoanId, LoanRecord, LoanRequest, Message, MoveKind, NativeWorker,
         OfferTerms, OfferedWorker, ServiceName, ServiceOffer, WorkerAlive,

@@ -201,8 +201,9 @@ impl NodeOutbox {
 mod tests {
     use std::net::SocketAddr;
 
+    use crate::Input;
     use mutirao_loans::whole::LoanConfig;
-    use mutirao_state_machine::{Config, Identity, Input, LinkId, Output};
+    use mutirao_state_machine::{Config, Identity, LinkId, Output};
     use mutirao_wire::decode;
 
     use super::*;

@@ -24,7 +24,7 @@ macro_rules! node {
         /// in this way, it takes no part in gossip and keeps no shared values.
         // Not Clone, Eq or Hash, because the Raft engine is not.
         #[derive(Debug)]
-        pub struct Node {
+        pub(crate) struct Node {
             $($(#[$about])* $name: $machine,)+
             $($(#[$doc])* $field: $type,)+
         }

@@ -6,8 +6,7 @@
 //! answer through `outbox`, and look up masters in the `directory` and workers in the `roster`. Begin with `tasks`,
 //! which has the handlers of HEARTBEAT, LOAD, REDIRECT and ELECT.
 //!
-//! Other crates use the node through `interface`, `startup` and `view`. The `pub` methods of [`Node`] are part of the
-//! published library API; do not add more.
+//! Other crates use the node through `interface`, `startup` and `view`.
 
 mod accounting;
 mod apps;
@@ -33,6 +32,7 @@ mod guests;
 mod history;
 mod ignored;
 mod inner_calls;
+mod input;
 mod inputs;
 mod intake;
 mod interface;
@@ -82,7 +82,8 @@ use std::collections::VecDeque;
 use deadlines::TickMonitor;
 pub use files::FileEvent;
 pub use inner_calls::{SERVICES_LINK, ServiceCall};
-pub use interface::{Core, CoreInput, CoreOutput, FilePush, ForbiddenRequest};
+pub use input::{ForbiddenRequest, Input};
+pub use interface::Core;
 use maintenance::RetirementStep;
 use mutirao_farm::calls::{CallKey, CallRouter};
 use mutirao_farm::farm::Farm;
@@ -101,10 +102,10 @@ use mutirao_queue::replication::Replicator;
 pub use mutirao_scheduler::InputContent;
 use mutirao_scheduler::Scheduler;
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::requests::{RequestPolicy, RequestTracker};
+use mutirao_state_machine::requests::{LinkEvent, RequestPolicy, RequestTracker};
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{
-    Command, Config, ConfigError, Identity, Input, LinkId, Outcome, Output, RunId, StateMachine, StoredJob, Timer,
+    Command, Config, Identity, LinkId, Outcome, Output, RunId, StateMachine, StoredJob, Timer,
 };
 use mutirao_wire::cause::Cause;
 use mutirao_wire::message_text;
@@ -213,32 +214,25 @@ machines::node! {
         exec_policy: commands::ExecPolicy,
         peer_tasks: peer_tasks::PeerTaskCounter,
         credit_storage: credit::CreditStorage,
-        /// Whether [`CoreOutput::CaughtUp`] is waiting to be emitted.
+        /// Whether [`Output::CaughtUp`] is waiting to be emitted.
         has_caught_up: bool,
-        /// Whether [`CoreOutput::ArchiveGroup`] is waiting to be emitted.
+        /// Whether [`Output::ArchiveGroup`] is waiting to be emitted.
         must_archive_group: bool,
     }
 }
 
 impl Node {
-    /// Creates a node at time `now`. All randomness is derived from `seed`. Fails if the configuration is inconsistent.
-    pub fn new(config: Config, identity: Identity, seed: u64, now: Time) -> Result<Node, ConfigError> {
-        Node::restored(config, identity, 1, Vec::new(), seed, now)
-    }
-
-    /// Creates a node that resumes the jobs of its previous run. `boot` is this identity's boot count, which must never
-    /// repeat. `jobs` must be sorted by number.
-    pub fn restored(
+    /// Creates a node without stored state, and with none of the parts that [`Startup`] adds.
+    #[cfg(test)]
+    pub(crate) fn new(
         config: Config,
         identity: Identity,
-        boot: u32,
-        jobs: Vec<StoredJob>,
         seed: u64,
         now: Time,
-    ) -> Result<Node, ConfigError> {
+    ) -> Result<Node, mutirao_state_machine::ConfigError> {
         config.check()?;
-        let mut node = Node::assemble(&config, &identity, boot, seed, now);
-        node.restore_jobs(jobs, now);
+        let mut node = Node::assemble(&config, &identity, 1, seed, now);
+        node.restore_jobs(Vec::new(), now);
         Ok(node)
     }
 
@@ -260,7 +254,7 @@ impl Node {
 
     /// Processes one input. Never blocks, and never panics on external input. `now` is clamped so that time never goes
     /// backwards.
-    pub fn handle(&mut self, input: Input, now: Time) {
+    pub(crate) fn handle(&mut self, input: Input, now: Time) {
         let ticks = matches!(input, Input::Tick);
         self.settle(now);
         self.process_input(input, now);
@@ -272,7 +266,7 @@ impl Node {
 
     /// Does the work that [`Node::handle_one_of_many`] has deferred, such as assigning jobs, and queues the resulting
     /// outputs.
-    pub fn settle(&mut self, now: Time) {
+    pub(crate) fn settle(&mut self, now: Time) {
         if !self.has_deferred_work {
             return;
         }
@@ -318,19 +312,16 @@ impl Node {
 
     fn process_input(&mut self, input: Input, now: Time) {
         let now = self.begin_input(now);
-        let link = match input {
-            Input::LinkOpened { link, .. }
-            | Input::LinkRefused { link, .. }
-            | Input::LinkClosed { link, .. }
-            | Input::Message { link, .. } => Some(link),
-            _ => None,
-        };
-        let is_owned_by = |owner: LinkOwner| link.is_some_and(|link| owner.owns(link));
         match input {
-            _ if is_owned_by(LinkOwner::Course) => self.course.on_request_input(input, now),
-            _ if is_owned_by(LinkOwner::Requests) => self.requests.on_input(input, now),
-            _ if is_owned_by(LinkOwner::Calls) => self.distant_calls.on_input(input, now),
-            _ if is_owned_by(LinkOwner::LoadPolls) => self.load_polls.on_input(input, now),
+            Input::LinkOpened { link, .. } if is_for_requests(link) => {
+                self.on_request_link(link, LinkEvent::Opened, now)
+            }
+            Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason } if is_for_requests(link) => {
+                self.on_request_link(link, LinkEvent::Closed(reason), now)
+            }
+            Input::Message { link, message } if is_for_requests(link) => {
+                self.on_request_link(link, LinkEvent::Message(message), now)
+            }
             Input::LinkOpened { link, local, remote } if LinkOwner::Slots.owns(link) => {
                 self.outbox.links.opened(link, local, remote);
                 if let Some(slots) = &mut self.slots {
@@ -432,6 +423,19 @@ impl Node {
                 // Delayed jobs may be ready.
                 self.assignments.may_assign = true;
             }
+            _ => unreachable!("`Core::handle` passes the other inputs to their handlers itself"),
+        }
+    }
+
+    fn on_request_link(&mut self, link: LinkId, event: LinkEvent, now: Time) {
+        if LinkOwner::Course.owns(link) {
+            self.course.on_request_link(link, event, now);
+        } else if LinkOwner::Requests.owns(link) {
+            self.requests.on_link(link, event, now);
+        } else if LinkOwner::Calls.owns(link) {
+            self.distant_calls.on_link(link, event, now);
+        } else {
+            self.load_polls.on_link(link, event, now);
         }
     }
 
@@ -451,7 +455,7 @@ impl Node {
     }
 
     /// The next output, or `None` if nothing is left to do.
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub(crate) fn poll_output(&mut self) -> Option<Output> {
         if !self.outbox.has_causes
             && let Output::Send { message, .. } | Output::Answer { message: Some(message), .. } =
                 self.outbox.outputs.front_mut()?
@@ -462,22 +466,12 @@ impl Node {
     }
 
     /// The load, as `LOAD` reports it.
-    pub fn load(&self) -> LoadAnswer {
+    pub(crate) fn load(&self) -> LoadAnswer {
         self.description().load_answer()
     }
 
-    /// The identity of this node.
-    pub fn identity(&self) -> &Identity {
-        &self.own.identity
-    }
-
-    /// The settings with which the node was created.
-    pub fn config(&self) -> &Config {
-        &self.own.config
-    }
-
     /// Panics if the node's state is inconsistent. Called automatically in debug builds.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         self.check_machines();
         assert!(self.own.started <= self.own.now);
     }
@@ -611,4 +605,9 @@ impl Node {
         self.waiters.on_link_closed(link);
         self.value_requests().on_link_closed(link);
     }
+}
+
+/// Whether a [`RequestTracker`] has opened this link for its requests.
+fn is_for_requests(link: LinkId) -> bool {
+    [LinkOwner::Course, LinkOwner::Requests, LinkOwner::Calls, LinkOwner::LoadPolls].iter().any(|it| it.owns(link))
 }

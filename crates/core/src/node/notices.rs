@@ -68,7 +68,9 @@ impl Node {
                 let purpose = RequestPurpose::Replication(request.to.clone());
                 self.requests.send_idempotent(to, Body::Copy(request), purpose, now);
             }
-            ReplicationNotice::PushFiles { to, set } => self.files.pushes.push(super::FilePush { set, to }),
+            ReplicationNotice::PushFiles { to, set } => {
+                self.files.pushes.push(mutirao_state_machine::FilePush { set, to })
+            }
         }
     }
 

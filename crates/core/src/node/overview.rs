@@ -37,7 +37,7 @@ impl Node {
     }
 
     /// The known nodes, as `NODES` reports them, ordered by key.
-    pub fn registry(&self, now: Time) -> Vec<NodeEntry> {
+    pub(crate) fn registry(&self, now: Time) -> Vec<NodeEntry> {
         self.members().rows(now)
     }
 }

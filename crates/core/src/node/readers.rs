@@ -341,7 +341,8 @@ impl JobHandler<'_> {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_state_machine::{Config, Identity, Input, Output, QueueConfig};
+    use crate::Input;
+    use mutirao_state_machine::{Config, Identity, Output, QueueConfig};
     use mutirao_wire::cause::ExtraKeys;
     use mutirao_wire::{
         Durability, JobId, NativeWorker, ResultQuery, ServerId, ServiceName, ServiceOffer, Submit, WorkerAlive,

@@ -94,10 +94,9 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
+    use crate::Input;
     use mutirao_loans::whole::LoanConfig;
-    use mutirao_state_machine::{
-        Command, Config, Identity, Input, LinkId, LoadConfig, LoadSample, QueueConfig, WorkerConfig,
-    };
+    use mutirao_state_machine::{Command, Config, Identity, LinkId, LoadConfig, LoadSample, QueueConfig, WorkerConfig};
     use mutirao_wire::{
         Attempt, Body, BorrowedWorker, Durability, Event, HeartbeatAnswer, JobsAnswer, LoanState, LoansAnswer, Message,
         NodesQuery, ServerId, WorkerState, WorkerView, WorkersReport, decode,

@@ -7,12 +7,13 @@ use mutirao_group::AgreementConfig;
 use mutirao_group::apps::WorkerIncarnation;
 use mutirao_group::group::{ConsensusGroup, Entropy, LocalNode};
 use mutirao_loans::course;
-use mutirao_loans::course::{CourseProtocol, CourseSettings, CourseState};
+use mutirao_loans::course::{CourseProtocol, CourseSettings};
 use mutirao_loans::slots::{CreditAccount, SlotConfig, SlotLoans};
 use mutirao_loans::whole::{LoanConfig, WorkerLoans};
 use mutirao_peers::gossip::Gossip;
 use mutirao_peers::values::SharedValues;
 use mutirao_queue::history::History;
+use mutirao_state_machine::course_state::CourseState;
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::masters::ExpectedMaster;
 use mutirao_state_machine::worker_timing::lost_after;
@@ -54,7 +55,7 @@ pub struct Startup {
     pub is_protected: bool,
     /// Allows this master's consensus group to count as a classroom exercise, which it may archive and leave to join
     /// another group. Set it only if no earlier run had a secret, and if the caller carries out
-    /// [`super::CoreOutput::ArchiveGroup`].
+    /// [`mutirao_state_machine::Output::ArchiveGroup`].
     pub may_be_exercise: bool,
     gossip: Option<(u64, bool)>,
     /// Set if the event loop can run app instances, as processes under watchdogs.
@@ -242,7 +243,7 @@ impl Node {
     /// # Errors
     /// If the settings are out of range or the stored state is inconsistent. The node then takes no part in a consensus
     /// group.
-    pub fn agree(
+    pub(crate) fn agree(
         &mut self,
         settings: AgreementConfig,
         stored: StoredGroup,
@@ -268,11 +269,11 @@ impl Node {
     }
 
     /// Enables lending and borrowing with these settings. Call it once, on a master, before the first input. `boot` is
-    /// the boot count passed to [`Node::restored`].
+    /// the boot count passed to [`Startup::new`].
     ///
     /// # Errors
     /// If the settings are out of range. The node then lends and borrows nothing.
-    pub fn lend(&mut self, settings: LoanConfig, boot: u32, seed: u64, now: Time) -> Result<(), String> {
+    pub(crate) fn lend(&mut self, settings: LoanConfig, boot: u32, seed: u64, now: Time) -> Result<(), String> {
         settings.check().map_err(|error| error.to_string())?;
         let loans = WorkerLoans::new(self.directory().local_master(), settings.clone(), u64::from(boot), seed, now);
         self.loans = Some(Box::new(loans));

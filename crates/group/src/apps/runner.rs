@@ -27,7 +27,8 @@ use mutirao_wire::time::{self, Seconds, Time};
 use mutirao_wire::{Address, Body, Message, Needs, RequestId, literal};
 
 use super::log_buffer::{AppLogBuffer, BATCH_BYTES};
-use super::{KillDeadlines, ProcessCommand, ProcessEvent, ProcessLaunch, UNLIST_DELAY, WorkerIncarnation};
+use super::{UNLIST_DELAY, WorkerIncarnation};
+use mutirao_state_machine::processes::{KillDeadlines, ProcessCommand, ProcessEvent, ProcessLaunch};
 
 /// The prefix of the `ID` of reports.
 const REPORT_ID_PREFIX: &str = "fleet-";

@@ -10,9 +10,10 @@ use mutirao_wire::needs::{ResourceGrant, WorkerResources};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Command, LedgerEntry, LedgerItem, ServerId, decode, literal};
 
-use super::{AppScheduler, InstanceRunner, ProcessCommand, ProcessEvent, ProcessLaunch, WorkerIncarnation, changes};
+use super::{AppScheduler, InstanceRunner, WorkerIncarnation, changes};
 use crate::ledger::tests::TestLedger;
 use crate::ledger::{LeaseClock, Ledger, LedgerApps};
+use mutirao_state_machine::processes::{ProcessCommand, ProcessEvent, ProcessLaunch};
 
 const STEP: Duration = Duration::from_millis(50);
 

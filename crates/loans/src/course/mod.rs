@@ -14,13 +14,13 @@
 mod dialect_probes;
 mod replies;
 mod requests;
-mod state;
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 pub use dialect_probes::DialectProbes;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::course_state::CourseState;
 use mutirao_state_machine::requests::RequestTracker;
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::{Effect, LinkId, LogLevel, Outbox, Output, StateMachine};
@@ -29,8 +29,6 @@ use mutirao_wire::time::{Time, micros};
 use mutirao_wire::{Address, Attempt, Body, ServerId, quote};
 pub use replies::{CourseRequester, DedupResult};
 pub use requests::CourseRequestPurpose;
-pub use state::CourseWorkerState;
-pub use state::{CourseLoanRecord, CourseState, WorkerEpoch};
 use uuid::Uuid;
 
 /// How long a request waits for its answer.

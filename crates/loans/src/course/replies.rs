@@ -10,7 +10,8 @@ use mutirao_wire::course::{Envelope, Party, Payload};
 use mutirao_wire::time::Time;
 use uuid::Uuid;
 
-use super::{CourseProtocol, CourseState, trace};
+use super::{CourseProtocol, trace};
+use mutirao_state_machine::course_state::CourseState;
 
 /// The size of each of the two response caches: one for frequent requests (tasks, heartbeats and loan status queries),
 /// and one for all others. An entry must last 15 s, the time within which a request is retried.

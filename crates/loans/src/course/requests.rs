@@ -2,8 +2,8 @@
 //! response, and produces exactly one [`CourseNotice::Outcome`].
 
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::requests::{OutboundRequest, RequestOutcome, RequestPolicy};
-use mutirao_state_machine::{Effect, Input, Output, StateMachine};
+use mutirao_state_machine::requests::{LinkEvent, OutboundRequest, RequestOutcome, RequestPolicy};
+use mutirao_state_machine::{Effect, LinkId, Output, StateMachine};
 use mutirao_wire::course::{Envelope, Loan, Payload};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Message};
@@ -49,12 +49,10 @@ impl CourseProtocol {
         self.requests.purposes().map(|(_, purpose)| purpose)
     }
 
-    /// Handles an input about a link of [`LinkOwner::Course`].
-    pub fn on_request_input(&mut self, input: Input, now: Time) {
-        match input {
-            Input::Message { link, message: Message { body: Body::Course(answer), .. } }
-                if self.requests.owns_link(link) =>
-            {
+    /// Handles an event on a link of [`LinkOwner::Course`].
+    pub fn on_request_link(&mut self, link: LinkId, event: LinkEvent, now: Time) {
+        match event {
+            LinkEvent::Message(Message { body: Body::Course(answer), .. }) if self.requests.owns_link(link) => {
                 self.out.push(trace("received", &answer));
                 // Take any message except a heartbeat as the answer, without checking its `request_id`, because each
                 // connection carries only one request.
@@ -62,8 +60,8 @@ impl CourseProtocol {
                     self.requests.on_answer(link, Message::plain(Body::Course(answer)), now);
                 }
             }
-            Input::Message { .. } => {}
-            input => self.requests.on_input(input, now),
+            LinkEvent::Message(_) => {}
+            event => self.requests.on_link(link, event, now),
         }
         self.forward_request_effects(now);
     }

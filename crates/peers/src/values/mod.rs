@@ -17,12 +17,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::value_record::{ValueBatch, ValueRecord};
 use mutirao_state_machine::{LinkId, Outbox, StateMachine};
 use mutirao_wire::gossip::ValueNote;
 use mutirao_wire::shared::{Entry, RUN_PREFIX, Replicate, SCHEDULE_PREFIX, Version, lease_name_of, piece};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, DRAIN_PREFIX, ErrorCode, SHARE_PREFIX, ServerId};
-pub use table::{ValueRecord, ValueTable};
+pub use table::ValueTable;
 
 /// Maximum number of keys that clients can add. `MAX_BYTES` limits their total size.
 const MAX_KEYS: usize = 50_000;
@@ -57,9 +58,6 @@ pub enum ValuesNotice {
     /// Send a request, and pass its outcome to [`SharedValues::on_answer`].
     SendRequest { to: Address, request: Replicate },
 }
-
-/// Records that are persisted atomically.
-pub type ValueBatch = Vec<Arc<ValueRecord>>;
 
 /// Records that are not durable yet.
 #[derive(Debug, Default)]

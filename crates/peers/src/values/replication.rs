@@ -19,7 +19,8 @@ use mutirao_wire::{Address, Body, ErrorCode, MAX_LINE_BYTES};
 use negentropy::{Id, Negentropy, NegentropyStorageVector};
 
 use super::table::{KeyHash, hash};
-use super::{MAX_BYTES, MAX_KEYS, SharedValues, ValueRecord, ValueRefusal, ValuesNotice};
+use super::{MAX_BYTES, MAX_KEYS, SharedValues, ValueRefusal, ValuesNotice};
+use mutirao_state_machine::value_record::ValueRecord;
 
 const MAX_SOURCES: usize = 32;
 const MAX_WANTED: usize = 2048;

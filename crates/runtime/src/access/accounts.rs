@@ -15,9 +15,9 @@
 //! checks of outgoing messages do not rely on that.
 
 use mutirao_auth::{Rights, is_common_queue, other_account_error};
-use mutirao_core::CoreView;
+use mutirao_core::{CoreView, Input};
+use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::{Input, LinkId};
 use mutirao_transport::account;
 use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::files::is_optional;

@@ -28,7 +28,7 @@ use std::sync::{Arc, OnceLock};
 pub(super) use handshake::{AuthHandshake, HandshakeStep};
 use ipnet::IpNet;
 use mutirao_auth::{Revocations, Rights, SecretKey, TokenAuthority, unauthorized};
-use mutirao_core::{CoreInput, CoreView, ForbiddenRequest};
+use mutirao_core::{CoreView, ForbiddenRequest, Input};
 use mutirao_state_machine::{Config, LinkId};
 use mutirao_store::{DataDir, revocations};
 use mutirao_wire::batch_names::CancelledBy;
@@ -91,9 +91,9 @@ pub(crate) enum AccessVerdict {
     /// Pass the message to the core.
     Pass,
     /// Pass the message after this input, which tells the core about its sender.
-    PassAfter(CoreInput),
+    PassAfter(Input),
     /// Pass this input to the core instead of the message.
-    Replace(CoreInput),
+    Replace(Input),
     /// The access control has handled the message itself.
     Handled,
 }
@@ -275,7 +275,7 @@ impl AccessGate<'_> {
             (Err(_), Body::Error(_) | Body::HeartbeatAnswer(_) | Body::StatusAck(_)) => Ok(None),
             (Err(error), Body::Course(request)) => {
                 let forbidden = ForbiddenRequest { link, turn, id: requester.id, request: (**request).clone(), error };
-                return AccessVerdict::Replace(CoreInput::Forbidden(Box::new(forbidden)));
+                return AccessVerdict::Replace(Input::Forbidden(Box::new(forbidden)));
             }
             (Err(error), _) => Err(error),
             (Ok(()), Body::Login(token)) if is_protected => match self.access.authority.check(token, now) {
@@ -306,7 +306,7 @@ impl AccessGate<'_> {
                 match (&mut **message, &rights) {
                     (SlotMessage::Hello(hello), Rights::Open) => hello.open = true,
                     (SlotMessage::Hello(_), Rights::Neighbour(Some(claims))) => {
-                        return AccessVerdict::PassAfter(CoreInput::Neighbour(
+                        return AccessVerdict::PassAfter(Input::Neighbour(
                             link,
                             Box::new(neighbours::grant_of(claims)),
                         ));

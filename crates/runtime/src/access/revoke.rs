@@ -13,7 +13,7 @@ use std::mem::{replace, take};
 use std::time::Duration;
 
 use mutirao_auth::Rights;
-use mutirao_core::CoreInput;
+use mutirao_core::Input;
 use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
 use mutirao_store::{DataDir, revocations};
@@ -95,7 +95,7 @@ impl AccessGate<'_> {
             if is_node {
                 self.writer().send(link, &revoked_message(id, expires));
             } else if self.disconnect_if_invalid(link) && self.access.batch_names.is_lab {
-                self.core.pass_now(CoreInput::Revoked(link), self.scheduler.now);
+                self.core.pass_now(Input::Revoked(link), self.scheduler.now);
             }
         }
         self.save_revocations(None);
@@ -112,7 +112,7 @@ impl AccessGate<'_> {
         let Some(token) = challenged.and_then(|access| access.credentials.token.clone()) else { return };
         if let Some(neighbour) = self.outbound_neighbour(slot) {
             let address = Box::new(self.access.neighbours[neighbour].address.clone());
-            self.core.pass_now(CoreInput::RevokedByNeighbour(address), self.scheduler.now);
+            self.core.pass_now(Input::RevokedByNeighbour(address), self.scheduler.now);
         } else {
             self.access.revoked_token.get_or_insert((token, self.scheduler.now + REPLACEMENT_WAIT));
         }
@@ -124,7 +124,7 @@ impl AccessGate<'_> {
         let Some((revoked, _)) = self.access.revoked_token.take_if(|(_, due)| *due <= now) else { return false };
         let is_in_use = self.access.token.as_ref().map(TokenFile::token) == Some(revoked);
         if is_in_use {
-            self.core.pass_now(CoreInput::OwnTokenRevoked, now);
+            self.core.pass_now(Input::OwnTokenRevoked, now);
         }
         is_in_use
     }

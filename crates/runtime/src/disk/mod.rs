@@ -9,9 +9,10 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mutirao_core::{CoreInput, CoreView, Startup};
-use mutirao_loans::course::{self, CourseState};
-use mutirao_state_machine::{GroupWrite, Input, JobWrite, LogTicket, StoredState, Ticket};
+use mutirao_core::{CoreView, Input, Startup};
+use mutirao_loans::course;
+use mutirao_state_machine::course_state::CourseState;
+use mutirao_state_machine::{GroupWrite, JobWrite, LogTicket, StoredState, Ticket};
 use mutirao_store::credit::CreditStore;
 use mutirao_store::guests::GuestWriter;
 use mutirao_store::peers::PeersStore;
@@ -220,9 +221,7 @@ impl NodeStores {
         let Some(dir) = self.dir.clone() else { return };
         scheduler.in_background(
             move || mutirao_store::course::save(&dir, &state),
-            |reactor, result| {
-                reactor.pass_core_input(CoreInput::CourseStateStored(result.map_err(|error| error.to_string())))
-            },
+            |reactor, result| reactor.pass_input(Input::CourseStateStored(result.map_err(|error| error.to_string()))),
         );
     }
 
@@ -235,7 +234,7 @@ impl NodeStores {
                 if let Ok(Some(path)) = &result {
                     log::info!(target: crate::LOG, "the previous cluster state was moved to {}", path.display());
                 }
-                reactor.pass_core_input(CoreInput::GroupArchived(result.map(drop).map_err(|error| error.to_string())));
+                reactor.pass_input(Input::GroupArchived(result.map(drop).map_err(|error| error.to_string())));
             },
         );
     }

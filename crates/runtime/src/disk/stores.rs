@@ -2,7 +2,8 @@
 
 use std::io;
 
-use mutirao_state_machine::{GroupWrite, Input, JobWrite, LogTicket, Ticket};
+use mutirao_core::Input;
+use mutirao_state_machine::{GroupWrite, JobWrite, LogTicket, Ticket};
 pub use mutirao_store::group::GroupNote;
 use mutirao_store::group::{GroupStore, GroupWriter};
 pub use mutirao_store::jobs::StoreNote;

@@ -2,9 +2,9 @@
 
 use std::io;
 
-use mutirao_core::{CoreInput, CoreView, Startup};
+use mutirao_core::{CoreView, Input, Startup};
 use mutirao_os::wall_clock;
-use mutirao_peers::values::ValueBatch;
+use mutirao_state_machine::value_record::ValueBatch;
 use mutirao_store::values::{ValueStore, ValuesWrite};
 use mutirao_store::{DataDir, LogWriter};
 
@@ -30,12 +30,7 @@ impl ValueSaver {
 
     /// Queues a write. Normally returns `None`, and the writer thread reports the result later. If there is no such
     /// thread, returns the input that reports the result to the core.
-    pub(crate) fn save(
-        &mut self,
-        batch: ValueBatch,
-        node: CoreView<'_>,
-        scheduler: &LoopScheduler,
-    ) -> Option<CoreInput> {
+    pub(crate) fn save(&mut self, batch: ValueBatch, node: CoreView<'_>, scheduler: &LoopScheduler) -> Option<Input> {
         let table = node.values().filter(|_| self.wants_table);
         let table = table.map(|table| table.all().cloned().collect());
         let write = ValuesWrite { batch, table, now: scheduler.now, wall: wall_clock() };
@@ -44,7 +39,7 @@ impl ValueSaver {
             self.writer = Some(store.start(move |result, wants_table| {
                 mailbox.run_on_loop(move |reactor| {
                     let stored = reactor.disk.values.on_stored(result, wants_table);
-                    reactor.pass_core_input(stored);
+                    reactor.pass_input(stored);
                 });
             }));
         }
@@ -63,13 +58,13 @@ impl ValueSaver {
     }
 
     /// Handles a completed write, and returns the input that reports it to the core.
-    fn on_stored(&mut self, result: Result<(), String>, wants_table: bool) -> CoreInput {
+    fn on_stored(&mut self, result: Result<(), String>, wants_table: bool) -> Input {
         match (&result, std::mem::replace(&mut self.is_failing, result.is_err())) {
             (Err(reason), false) => log::error!(target: crate::LOG, "values: {reason}"),
             (Ok(()), true) => log::info!(target: crate::LOG, "shared values can be written to disk again"),
             _ => {}
         }
         self.wants_table = wants_table;
-        CoreInput::ValuesStored(result)
+        Input::ValuesStored(result)
     }
 }

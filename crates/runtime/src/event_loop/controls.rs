@@ -5,7 +5,7 @@
 use std::{io, thread};
 
 use crossbeam_channel::{Sender, bounded};
-use mutirao_core::CoreInput;
+use mutirao_core::Input;
 use mutirao_http::Response;
 use mutirao_loans::slots::NeighbourGrant;
 use mutirao_state_machine::LinkId;
@@ -56,7 +56,7 @@ impl NodeControls {
         self.0.run_on_loop(move |reactor| {
             let (grant, login) = terms.unzip();
             reactor.gate().set_login(&address, login);
-            reactor.pass_core_input(CoreInput::ConnectNeighbour(Box::new((address, grant))));
+            reactor.pass_input(Input::ConnectNeighbour(Box::new((address, grant))));
         });
     }
 
@@ -67,7 +67,7 @@ impl NodeControls {
 
     /// Adds a master for a worker to try while it has none. Has no effect on a master.
     pub fn add_master(&self, address: Address) {
-        self.0.notify_core(CoreInput::AddMaster(Box::new(address)));
+        self.0.notify_core(Input::AddMaster(Box::new(address)));
     }
 
     /// Revokes the tokens with this id, and closes the connections that use them.
@@ -82,7 +82,7 @@ impl NodeControls {
     /// Tells the core that a neighbour's access was revoked, so that it does not wait for a reconnection. The
     /// neighbour's jobs on this cluster are ended, and this cluster's jobs that were running there are restarted.
     pub fn revoke_neighbour(&self, name: String) {
-        self.0.notify_core(CoreInput::NeighbourRevoked(name));
+        self.0.notify_core(Input::NeighbourRevoked(name));
     }
 
     /// Answers `POST /lab` on a new thread, one request at a time. Fails if the thread cannot be started.

@@ -1,21 +1,20 @@
 //! Passes inputs to the core, and dispatches its outputs to the parts of the runtime that execute them.
 //!
-//! The core does some work only once for a *burst* of inputs, such as assigning jobs. `CoreInput::Settle` ends a burst.
+//! The core does some work only once for a *burst* of inputs, such as assigning jobs. `Input::Settle` ends a burst.
 //!
 //! A *plain heartbeat* is one that a connection's session answers by itself, without the core.
 //!
 //! ```text
 //!   pass_input        a single input
-//!   pass_core_input   a single internal input, which the public `Input` does not cover
 //!   pass_in_burst     one of several inputs in this loop iteration; `end_burst` follows the last
 //!   pass_result       the immediate result of the output being executed
 //!   pass_deferred     the inputs queued with `CoreDriver::defer`
 //! ```
 
-use mutirao_core::{CoreInput, CoreOutput, SERVICES_LINK};
-use mutirao_group::apps::{ProcessCommand, ProcessEvent, ProcessLaunch};
+use mutirao_core::{Input, SERVICES_LINK};
 use mutirao_os::wall_clock;
-use mutirao_state_machine::{Input, LinkId, LogLevel, Output, Run};
+use mutirao_state_machine::processes::{ProcessCommand, ProcessEvent, ProcessLaunch};
+use mutirao_state_machine::{LinkId, LogLevel, Output, Run};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, EventKind};
 
@@ -35,17 +34,10 @@ impl Reactor {
         self.core.inputs_seen.push(input.clone());
         self.scheduler.worked |= !matches!(input, Input::Tick);
         let begins_burst = matches!(input, Input::Message { .. } | Input::Request { .. } | Input::Finished { .. });
-        self.core.node.handle(input.into(), self.scheduler.now);
-        if begins_burst {
-            self.core.node.handle(CoreInput::Settle, self.scheduler.now);
-        }
-        self.process_outputs();
-    }
-
-    /// Like [`Reactor::pass_input`], for internal inputs that the public [`Input`] does not cover.
-    pub(crate) fn pass_core_input(&mut self, input: CoreInput) {
-        self.scheduler.worked = true;
         self.core.node.handle(input, self.scheduler.now);
+        if begins_burst {
+            self.core.node.handle(Input::Settle, self.scheduler.now);
+        }
         self.process_outputs();
     }
 
@@ -55,7 +47,7 @@ impl Reactor {
         self.pass_heartbeats();
         #[cfg(test)]
         self.core.inputs_seen.push(input.clone());
-        self.core.node.handle(input.into(), self.scheduler.now);
+        self.core.node.handle(input, self.scheduler.now);
         self.core.is_in_burst = true;
         self.poller.expects_more = true;
         self.scheduler.worked = true;
@@ -65,14 +57,14 @@ impl Reactor {
     /// Runs the work that the core postponed during a burst of inputs.
     pub(super) fn end_burst(&mut self) {
         while std::mem::take(&mut self.core.is_in_burst) {
-            self.core.node.handle(CoreInput::Settle, self.scheduler.now);
+            self.core.node.handle(Input::Settle, self.scheduler.now);
             self.process_outputs();
         }
     }
 
     /// Passes the core the immediate result of the output being executed. Any new outputs are left to the enclosing
     /// [`Reactor::perform_all`], which preserves their order.
-    fn pass_result(&mut self, input: CoreInput) {
+    fn pass_result(&mut self, input: Input) {
         self.core.node.handle(input, self.scheduler.now);
         self.core.deadline = None;
     }
@@ -92,21 +84,21 @@ impl Reactor {
         if count > 0 {
             self.metrics.lines_received(count);
             self.metrics.lines_sent(count);
-            self.core.node.handle(Input::HeartbeatsAnswered { count }.into(), self.scheduler.now);
+            self.core.node.handle(Input::HeartbeatsAnswered { count }, self.scheduler.now);
             self.process_outputs();
         }
     }
 
     pub(crate) fn pass_process_event(&mut self, process: u64, event: ProcessEvent) {
         let input = self.work.processes.on_event(process, event);
-        self.pass_core_input(input);
+        self.pass_input(input);
     }
 
     /// Collects the writes and transfers that the core has accumulated in this loop iteration. This changes no timers,
     /// so the cached deadline stays valid and idle iterations need not recompute it.
     pub(super) fn collect_writes(&mut self) {
         self.end_burst();
-        self.core.node.handle(CoreInput::Settle, self.scheduler.now);
+        self.core.node.handle(Input::Settle, self.scheduler.now);
         self.perform_all();
     }
 
@@ -116,7 +108,7 @@ impl Reactor {
         for link in self.core.view().watchers_behind() {
             let Some(slot) = self.sockets.connections.find(link) else { continue };
             while self.sockets.can_take_changes(slot) {
-                self.core.node.handle(CoreInput::WatcherWritable(link), self.scheduler.now);
+                self.core.node.handle(Input::WatcherWritable(link), self.scheduler.now);
                 if !self.perform_all() {
                     break;
                 }
@@ -145,46 +137,7 @@ impl Reactor {
         while let Some(output) = self.core.node.poll_output() {
             count += 1;
             debug_assert!(count < OUTPUTS_PER_INPUT, "endless outputs of the core: {output:?}");
-            match output {
-                CoreOutput::Basic(output) => self.perform(output),
-                CoreOutput::Packet(to, packet) => {
-                    self.datagrams.send_packet(to, &packet, self.access.authority.secret.as_ref(), &mut self.metrics);
-                }
-                CoreOutput::StoreValues(batch) => {
-                    if let Some(stored) = self.disk.values.save(batch, self.core.view(), &self.scheduler) {
-                        self.pass_result(stored);
-                    }
-                }
-                CoreOutput::DropWatcher(link) => {
-                    if let Some(slot) = self.sockets.connections.find(link) {
-                        self.writer().disconnect_later(slot, "read the changes of shared values too slowly");
-                    }
-                }
-                CoreOutput::StoreCourseState(state) => self.disk.store_course_state(state, &self.scheduler),
-                CoreOutput::StoreCredit(totals) => {
-                    self.disk.store_credit(totals);
-                    // The totals of lent slot time are saved repeatedly while guests run. Use the occasion to save the
-                    // list of guests too, so that it is recent after a crash.
-                    if self.access.batch_names.is_lab {
-                        self.disk.store_guests(self.core.view());
-                    }
-                }
-                CoreOutput::ArchiveGroup => self.disk.archive_group(&self.scheduler),
-                CoreOutput::CaughtUp => self.disk.record_caught_up(),
-                CoreOutput::StoreExpectedMasters(expected) => {
-                    if let Some(store) = &mut self.disk.peers {
-                        store.save(expected);
-                    }
-                }
-                CoreOutput::Process(process, command) => self.command_process(process, command),
-                CoreOutput::RaiseLimits(run, timeout, memory) => {
-                    self.work.services.iter().for_each(|services| services.raise_limits(run, timeout, memory));
-                }
-                CoreOutput::Prefetch(order) => self.transfers(|transfers| transfers.prefetch_inputs(&order)),
-                CoreOutput::PushFiles(push) => self.files.queue_push(*push),
-                CoreOutput::LookUpInputs(jobs) => self.transfers(|transfers| transfers.look_up_inputs(&jobs)),
-                CoreOutput::ReleaseFiles(set) => self.files.release(set),
-            }
+            self.perform(output);
         }
         self.scheduler.worked |= count > 0;
         count > 0
@@ -246,6 +199,43 @@ impl Reactor {
             Output::Datagram { to, datagram } => self.datagrams.send_discovery(to, &datagram),
             Output::Report(report) => self.observers.report(report, self.core.view()),
             Output::Stopped => self.shutdown.on_node_stopped(&mut self.sockets, &mut self.scheduler),
+            Output::Packet(to, packet) => {
+                self.datagrams.send_packet(to, &packet, self.access.authority.secret.as_ref(), &mut self.metrics);
+            }
+            Output::StoreValues(batch) => {
+                if let Some(stored) = self.disk.values.save(batch, self.core.view(), &self.scheduler) {
+                    self.pass_result(stored);
+                }
+            }
+            Output::DropWatcher(link) => {
+                if let Some(slot) = self.sockets.connections.find(link) {
+                    self.writer().disconnect_later(slot, "read the changes of shared values too slowly");
+                }
+            }
+            Output::StoreCourseState(state) => self.disk.store_course_state(state, &self.scheduler),
+            Output::StoreCredit(totals) => {
+                self.disk.store_credit(totals);
+                // The totals of lent slot time are saved repeatedly while guests run. Use the occasion to save the
+                // list of guests too, so that it is recent after a crash.
+                if self.access.batch_names.is_lab {
+                    self.disk.store_guests(self.core.view());
+                }
+            }
+            Output::ArchiveGroup => self.disk.archive_group(&self.scheduler),
+            Output::CaughtUp => self.disk.record_caught_up(),
+            Output::StoreExpectedMasters(expected) => {
+                if let Some(store) = &mut self.disk.peers {
+                    store.save(expected);
+                }
+            }
+            Output::Process(process, command) => self.command_process(process, command),
+            Output::RaiseLimits(run, timeout, memory) => {
+                self.work.services.iter().for_each(|services| services.raise_limits(run, timeout, memory));
+            }
+            Output::Prefetch(order) => self.transfers(|transfers| transfers.prefetch_inputs(&order)),
+            Output::PushFiles(push) => self.files.queue_push(*push),
+            Output::LookUpInputs(jobs) => self.transfers(|transfers| transfers.look_up_inputs(&jobs)),
+            Output::ReleaseFiles(set) => self.files.release(set),
         }
     }
 
@@ -276,7 +266,7 @@ impl Reactor {
         self.work.grant_resources(id, self.core.view());
         let Some(run) = self.transfers(|transfers| transfers.start_with_files(run)) else { return };
         if let Some(outcome) = self.work.run(run, &mut self.core) {
-            self.pass_result(Input::Finished { run: id, outcome }.into());
+            self.pass_result(Input::Finished { run: id, outcome });
             self.core.is_in_burst = true;
         }
     }
@@ -287,7 +277,7 @@ impl Reactor {
             command => self.work.processes.execute(process, command, &self.scheduler),
         };
         if let Some(event) = event {
-            self.pass_result(CoreInput::Process(process, event));
+            self.pass_result(Input::Process(process, event));
         }
     }
 

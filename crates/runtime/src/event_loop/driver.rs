@@ -3,9 +3,8 @@
 
 use std::mem::take;
 
-use mutirao_core::{Core, CoreView, Startup};
+use mutirao_core::{Core, CoreView, Input, Startup};
 use mutirao_os::wall_clock;
-use mutirao_state_machine::Input;
 use mutirao_wire::Role;
 use mutirao_wire::time::Time;
 
@@ -93,7 +92,7 @@ impl CoreDriver {
     }
 
     /// Passes an input to the core immediately. Its outputs stay queued until the loop polls them.
-    pub(crate) fn pass_now(&mut self, input: mutirao_core::CoreInput, now: Time) {
+    pub(crate) fn pass_now(&mut self, input: mutirao_core::Input, now: Time) {
         self.node.handle(input, now);
         self.deadline = None;
     }

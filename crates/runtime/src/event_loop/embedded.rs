@@ -1,6 +1,6 @@
 //! Gives a program that embeds a node access to the node's core, between inputs.
 
-use mutirao_core::{CoreInput, CoreView};
+use mutirao_core::{CoreView, Input};
 use mutirao_wire::Address;
 use mutirao_wire::time::Time;
 
@@ -16,7 +16,7 @@ impl Running {
     /// Makes the node connect to this peer from now on. A later [`Running::inspect`] sees the change.
     #[doc(hidden)]
     pub fn add_peer(&self, address: Address) {
-        self.mailbox.notify_core(CoreInput::AddPeer(Box::new(address)));
+        self.mailbox.notify_core(Input::AddPeer(Box::new(address)));
     }
 }
 

@@ -4,9 +4,9 @@
 use std::io;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use mutirao_core::CoreView;
+use mutirao_core::{CoreView, Input};
+use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::{Input, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Event, EventKind, Message};
 

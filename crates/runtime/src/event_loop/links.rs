@@ -4,11 +4,11 @@ use std::io;
 
 use mio::net::TcpStream;
 use mutirao_auth::Rights;
-use mutirao_state_machine::{Input, LinkId};
+use mutirao_core::Input;
+use mutirao_state_machine::LinkId;
 use mutirao_transport::account::{self, ListenerAccount};
 use mutirao_wire::Address;
 
-use mutirao_core::CoreInput;
 use mutirao_state_machine::links::LinkOwner;
 
 use super::reactor::Reactor;
@@ -95,7 +95,7 @@ impl Reactor {
                 self.check_local_peer(&opened);
                 self.pass_input(opened);
                 if is_other_account {
-                    self.pass_core_input(CoreInput::OtherAccount(link));
+                    self.pass_input(Input::OtherAccount(link));
                 }
                 self.sockets.connections.get(slot).is_some_and(|connection| connection.in_core)
             }
@@ -113,9 +113,7 @@ impl Reactor {
             let port = remote.port();
             self.scheduler.in_background(
                 move || Ok(open_ports::is_open(port) == Some(false)),
-                move |reactor, found| {
-                    reactor.pass_core_input(CoreInput::LocalPeer { port, is_closed: found.unwrap_or(false) })
-                },
+                move |reactor, found| reactor.pass_input(Input::LocalPeer { port, is_closed: found.unwrap_or(false) }),
             );
         }
     }

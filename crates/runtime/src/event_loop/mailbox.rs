@@ -16,8 +16,7 @@ use std::{fmt, io};
 
 use crossbeam_channel::{Receiver, RecvError, Sender, bounded, unbounded};
 use mio::{Registry, Token, Waker};
-use mutirao_core::CoreInput;
-use mutirao_state_machine::Input;
+use mutirao_core::Input;
 
 use super::reactor::Reactor;
 use crate::limits::MAILBOX_SOFT_LIMIT;
@@ -136,8 +135,8 @@ impl MailboxSender {
     }
 
     /// Passes `input` to the core, on the event loop.
-    pub(crate) fn notify_core(&self, input: CoreInput) {
-        self.run_on_loop(|reactor| reactor.pass_core_input(input));
+    pub(crate) fn notify_core(&self, input: Input) {
+        self.run_on_loop(|reactor| reactor.pass_input(input));
     }
 
     /// Sends a message that a later one will supersede, or drops it if the queue is long.

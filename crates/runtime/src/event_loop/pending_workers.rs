@@ -2,7 +2,7 @@
 //! for their *backlog*: the queued work that they could run.
 
 use crossbeam_channel::bounded;
-use mutirao_core::{AllocationBacklog, CoreInput, LoginAnnouncement};
+use mutirao_core::{AllocationBacklog, Input, LoginAnnouncement};
 
 use super::controls::NodeControls;
 
@@ -14,7 +14,7 @@ impl NodeControls {
         self.0.run_on_loop(move |reactor| {
             reactor.end_burst();
             _ = sender.send(reactor.core.view().backlog(&announcement.pending_workers, &names, reactor.scheduler.now));
-            reactor.pass_core_input(CoreInput::Announce(Box::new(announcement)));
+            reactor.pass_input(Input::Announce(Box::new(announcement)));
         });
         receiver.recv().ok()
     }

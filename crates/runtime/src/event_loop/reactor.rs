@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mio::Events;
-use mutirao_core::CoreInput;
+use mutirao_core::Input;
 use mutirao_os::wall_clock;
+use mutirao_state_machine::Command;
 use mutirao_state_machine::grace_policy::GracePolicy;
-use mutirao_state_machine::{Command, Input};
 use mutirao_transfer::{TransferConfig, TransferState};
 use mutirao_wire::time::Time;
 
@@ -178,7 +178,7 @@ impl Reactor {
             self.fire_timers();
             if self.core_deadline() <= self.scheduler.now {
                 // Give the core the wall-clock time before each tick. A member of a group ticks several times a second.
-                self.core.node.handle(CoreInput::WallClock(wall_clock()), self.scheduler.now);
+                self.core.node.handle(Input::WallClock(wall_clock()), self.scheduler.now);
                 self.pass_input(Input::Tick);
             }
         }
@@ -304,7 +304,7 @@ impl Reactor {
             let secret = self.access.authority.secret.as_ref();
             let own = &self.core.view().identity().server_id;
             match self.datagrams.receive_packet(secret, own, &mut self.metrics, &mut self.scheduler) {
-                Some(packet) => self.pass_core_input(CoreInput::Packet(Box::new(packet))),
+                Some(packet) => self.pass_input(Input::Packet(Box::new(packet))),
                 None if self.datagrams.gossip_is_ready => {}
                 None => return,
             }

@@ -8,7 +8,7 @@
 
 use std::io::ErrorKind;
 
-use mutirao_state_machine::Input;
+use mutirao_core::Input;
 use mutirao_transport::stream::LINGER_BYTES;
 use mutirao_wire::{Body, CloseReason, Decoded, Message, Permission, SniffedProtocol, Turn};
 
@@ -329,7 +329,7 @@ impl Reactor {
         let verdict = self.gate().admit(slot, turn, message);
         let passes = matches!(verdict, AccessVerdict::Pass | AccessVerdict::PassAfter(_));
         if let AccessVerdict::PassAfter(input) | AccessVerdict::Replace(input) = verdict {
-            self.pass_core_input(input);
+            self.pass_input(input);
         }
         passes
     }

@@ -3,7 +3,7 @@
 use std::io;
 
 use crossbeam_channel::Sender;
-use mutirao_core::{CoreInput, LifetimeLimits, WorkerAdjustment, WorkerExitReason};
+use mutirao_core::{Input, LifetimeLimits, WorkerAdjustment, WorkerExitReason};
 use mutirao_service::Service;
 use mutirao_service::gpus::GpuOffer;
 use mutirao_state_machine::WorkerConfig;
@@ -71,13 +71,13 @@ impl NodeControls {
 
     /// Makes the node stop without waiting for running jobs. They still get time to save checkpoints.
     pub fn skip_grace_period(&self) {
-        self.0.notify_core(CoreInput::SkipGracePeriod);
+        self.0.notify_core(Input::SkipGracePeriod);
     }
 }
 
 impl Reactor {
     pub(super) fn adjust(&mut self, adjustment: WorkerAdjustment) {
-        self.pass_core_input(CoreInput::Adjust(Box::new(adjustment)));
+        self.pass_input(Input::Adjust(Box::new(adjustment)));
     }
 
     fn reload(&mut self, reload: WorkerReload) -> io::Result<()> {

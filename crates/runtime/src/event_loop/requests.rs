@@ -2,9 +2,9 @@
 //! answer them.
 
 use mutirao_auth::Rights;
-use mutirao_core::CoreInput;
+use mutirao_core::Input;
 use mutirao_http::{NodeListing, PendingAction, Response};
-use mutirao_state_machine::{Input, LinkId};
+use mutirao_state_machine::LinkId;
 use mutirao_wire::{Address, Body, Message, ServerId, Turn};
 
 use super::reactor::Reactor;
@@ -100,7 +100,7 @@ impl Reactor {
     /// polls that are due.
     pub(crate) fn maintain_servers(&mut self) {
         if let Some(servers) = self.http().changed_servers() {
-            self.pass_core_input(servers);
+            self.pass_input(servers);
         }
         self.http().start_polls();
     }
@@ -148,7 +148,7 @@ impl Reactor {
     /// Sends a query through the core to a master that is not connected. The request must be idempotent.
     fn query_unconnected(&mut self, master: Address, body: Body, purpose: QueryPurpose) {
         let message = self.expect_answer(OWN_LINK, body, purpose);
-        self.pass_core_input(CoreInput::AskDistant(Box::new((master, message))));
+        self.pass_input(Input::AskDistant(Box::new((master, message))));
     }
 
     /// Registers a pending query and assigns its id. On first use, announces `OWN_LINK` to the core.

@@ -8,10 +8,10 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use mutirao_auth::{Rights, Secret, TokenAuthority};
-use mutirao_core::{CoreInput, CoreView};
+use mutirao_core::{CoreView, Input};
 use mutirao_http::FileRequest;
 use mutirao_service::{Report, Workspace};
-use mutirao_state_machine::{Input, LinkId, Outcome, Run, RunId};
+use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
 use mutirao_transfer::{DetachedStream, TransferHandler, TransferHost, TransferMailbox, Transfers};
 use mutirao_transport::Certificates;
 use mutirao_wire::batch::BatchAnswer;
@@ -93,7 +93,7 @@ impl TransferHost for HostParts<'_> {
         self.core.view()
     }
 
-    fn notify_core(&mut self, input: CoreInput) {
+    fn notify_core(&mut self, input: Input) {
         self.scheduler.worked = true;
         self.core.pass_now(input, self.scheduler.now);
     }

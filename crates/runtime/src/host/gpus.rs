@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use std::{io, mem, thread};
 
 use crossbeam_channel::{RecvTimeoutError, Sender, unbounded};
-use mutirao_core::{CoreInput, WorkerAdjustment};
+use mutirao_core::{Input, WorkerAdjustment};
 use mutirao_service::gpus::{GpuMeasurement, GpuMeter, GpuOffer, GpuToolError, KNOWN_CARDS_FILE};
 use mutirao_wire::gpus::Gpu;
 
@@ -103,7 +103,7 @@ impl MeasurementPace {
 }
 
 fn report(mailbox: &MailboxSender, gpus: Vec<Gpu>) {
-    mailbox.notify_core(CoreInput::Adjust(Box::new(WorkerAdjustment::Gpus(gpus))));
+    mailbox.notify_core(Input::Adjust(Box::new(WorkerAdjustment::Gpus(gpus))));
 }
 
 /// Logs each problem once while it lasts.

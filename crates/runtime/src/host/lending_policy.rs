@@ -13,7 +13,7 @@ use std::time::Duration;
 use std::{io, thread};
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
-use mutirao_core::{CoreInput, LendingBlock};
+use mutirao_core::{Input, LendingBlock};
 use mutirao_os::wall_clock;
 use mutirao_service::Report;
 use mutirao_store::pause::{PauseAck, PauseDir, PauseRequest};
@@ -130,8 +130,8 @@ impl LendingPolicy {
         let mut host = HostSample::default();
         let mut others = ExternalLoadMeter::default();
         let mut verdict = self.sample(&mut host, &mut others);
-        mailbox.notify_core(CoreInput::Owners(self.owners.clone()));
-        mailbox.notify_core(CoreInput::RestrictLending(verdict.clone()));
+        mailbox.notify_core(Input::Owners(self.owners.clone()));
+        mailbox.notify_core(Input::RestrictLending(verdict.clone()));
         let (alive, ended) = bounded::<()>(0);
         let has_guests = Arc::new(AtomicBool::new(false));
         let enforcer = PolicyEnforcer { _alive: alive, has_guests: Arc::clone(&has_guests) };
@@ -147,7 +147,7 @@ impl LendingPolicy {
             while ended.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let before = std::mem::replace(&mut verdict, self.sample(&mut host, &mut others));
                 if before != verdict {
-                    guests.mailbox.notify_core(CoreInput::RestrictLending(verdict.clone()));
+                    guests.mailbox.notify_core(Input::RestrictLending(verdict.clone()));
                 }
                 let Some(has_guests) = guests.measure(before != verdict) else { return };
                 let Some((dir, pause)) = self.pauses.as_ref().zip(host.pause.as_ref()) else { continue };

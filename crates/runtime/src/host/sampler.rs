@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
-use mutirao_state_machine::{Input, LoadSample};
+use mutirao_core::Input;
+use mutirao_state_machine::LoadSample;
 use mutirao_wire::Permille;
 use mutirao_wire::doctor::{DISK_FULL_BYTES, DISK_LOW_BYTES};
 use sysinfo::{CpuRefreshKind, MINIMUM_CPU_UPDATE_INTERVAL, MemoryRefreshKind, System};

@@ -1,7 +1,7 @@
 //! Tests the metrics with a core and a session, without sockets.
 
-use mutirao_core::{Core, CoreInput, Startup};
-use mutirao_state_machine::{Config, Identity, Input, LinkId};
+use mutirao_core::{Core, Input, Startup};
+use mutirao_state_machine::{Config, Identity, LinkId};
 use mutirao_wire::{Decoded, Durability, MAX_LINE_BYTES, Prepared, ServerId};
 
 use super::*;
@@ -30,8 +30,8 @@ impl MetricsFixture {
         while let Some(Decoded::Message(message)) =
             self.session.poll(&prepared, &mut input, Time::ZERO, &mut Vec::new())
         {
-            self.node.handle(Input::Message { link: LinkId(2), message }.into(), Time::ZERO);
-            self.node.handle(CoreInput::Settle, Time::ZERO);
+            self.node.handle(Input::Message { link: LinkId(2), message }, Time::ZERO);
+            self.node.handle(Input::Settle, Time::ZERO);
         }
         self.metrics.session_errors(&mut self.session);
     }
@@ -99,7 +99,7 @@ fn services_above_the_limit_count_together_and_counts_outlive_their_jobs() {
     let mut master = MetricsFixture::new();
     master.send(r#"{"TASK":"SUBMIT","SERVICE":"first","KEY":"k"}"#);
     master.send(r#"{"TASK":"CANCEL","KEY":"k"}"#);
-    master.node.handle(Input::Tick.into(), Time::from_micros(250_000));
+    master.node.handle(Input::Tick, Time::from_micros(250_000));
     for nth in 0..150 {
         master.send(&format!(r#"{{"TASK":"SUBMIT","SERVICE":"s{nth}"}}"#));
     }

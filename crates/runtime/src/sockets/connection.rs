@@ -2,9 +2,10 @@
 
 use std::io;
 
+use mutirao_core::Input;
 use mutirao_http as http;
+use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::{Input, LinkId};
 use mutirao_transport::stream::TransportStream;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Dialect, DialectMemory, HEAD_DEADLINE, Session};

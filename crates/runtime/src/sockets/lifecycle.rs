@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use mio::net::TcpStream;
 use mio::{Interest, Registry};
+use mutirao_core::Input;
+use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::{LinkOwner, outbound_session};
-use mutirao_state_machine::{Input, LinkId};
 use mutirao_transport::Certificates;
 use mutirao_transport::stream::TransportStream;
 use mutirao_wire::time::Time;

@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 use std::io;
 
-use mutirao_state_machine::{Input, LinkId};
+use mutirao_core::Input;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Message, Session, Turn};
 

@@ -20,7 +20,7 @@ use std::{io, thread};
 use crossbeam_channel::{Receiver, Sender, bounded};
 use delivery::ReportSender;
 use host_stats::HostStatsCollector;
-use mutirao_state_machine::Input;
+use mutirao_core::Input;
 use mutirao_wire::{Address, MasterReport, Report, ReportNames, ServerId, encode_named_report};
 pub use tls::{Tls, TlsError};
 use uuid::Uuid;

@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use mio::Events;
+use mutirao_core::Input;
 use mutirao_service::Report;
-use mutirao_state_machine::{Input, JobNumber, JobWrite, LinkId, Outcome, Output, Run, RunId, Ticket, WorkerConfig};
+use mutirao_state_machine::{JobNumber, JobWrite, LinkId, Outcome, Output, Run, RunId, Ticket, WorkerConfig};
 use mutirao_wire::{
     Attempt, Body, Datagram, JobId, JobOutput, JobStop, Json, MAX_WAITING, Message, Role, ServiceName, ServiceOffer,
     StatusAck, Stream, Turn, Watch,
@@ -88,11 +89,20 @@ impl LoopFixture {
         })
     }
 
-    /// Takes the core's recorded inputs, except link events, load samples and ticks.
+    /// Takes the core's recorded inputs, except those that arrive whatever a test does.
     fn take_inputs(&mut self) -> Vec<Input> {
         let inputs = std::mem::take(&mut self.reactor.core.inputs_seen);
         let is_routine = |input: &Input| {
-            matches!(input, Input::LinkOpened { .. } | Input::LinkClosed { .. } | Input::LoadSample(_) | Input::Tick)
+            matches!(
+                input,
+                Input::LinkOpened { .. }
+                    | Input::LinkClosed { .. }
+                    | Input::LocalPeer { .. }
+                    | Input::LoadSample(_)
+                    | Input::Progress(_)
+                    | Input::FailureCause(..)
+                    | Input::Tick
+            )
         };
         inputs.into_iter().filter(|input| !is_routine(input)).collect()
     }

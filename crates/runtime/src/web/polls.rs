@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
 use std::time::{Duration, Instant};
 
-use mutirao_core::CoreInput;
+use mutirao_core::Input;
 use mutirao_http::{PollResult, Response, ServerRegistration};
 use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::LinkId;
@@ -65,13 +65,13 @@ impl HttpServer<'_> {
 
     /// Returns an input that gives the core the list of registered HTTP servers to announce, or `None` if the list has
     /// not changed.
-    pub(crate) fn changed_servers(&mut self) -> Option<CoreInput> {
+    pub(crate) fn changed_servers(&mut self) -> Option<Input> {
         let servers = self.web.api.servers.to_announce(self.scheduler.now);
         if servers == self.web.polls.announced {
             return None;
         }
         self.web.polls.announced.clone_from(&servers);
-        Some(CoreInput::WebServers(servers))
+        Some(Input::WebServers(servers))
     }
 
     /// Starts the polls that are due, up to the concurrency limit. Called again when a poll ends or the timer fires.

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
-use mutirao_core::{CoreInput, CoreView};
-use mutirao_group::apps::{GRACE, KillDeadlines, ProcessCommand, ProcessEvent, ProcessLaunch};
+use mutirao_core::{CoreView, Input};
+use mutirao_group::apps::GRACE;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::processes::{KillDeadlines, ProcessCommand, ProcessEvent, ProcessLaunch};
 use mutirao_transport::blocking::{BlockingStream, http, is_timeout};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
@@ -199,11 +200,11 @@ impl InstanceProcesses {
     }
 
     /// Records a process event, and returns the input that reports it.
-    pub(crate) fn on_event(&mut self, process: u64, event: ProcessEvent) -> CoreInput {
+    pub(crate) fn on_event(&mut self, process: u64, event: ProcessEvent) -> Input {
         if matches!(event, ProcessEvent::Ended(..)) {
             self.running.remove(&process);
         }
-        CoreInput::Process(process, event)
+        Input::Process(process, event)
     }
 
     /// Stops the instances that no other worker has taken over, and waits for them to exit. Unless `is_graceful`, they

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, mem};
 
-use mutirao_core::CoreView;
+use mutirao_core::{CoreView, Input};
 use mutirao_service::{Services, ServicesAtRest};
-use mutirao_state_machine::{Input, Outcome, Run, RunId};
+use mutirao_state_machine::{Outcome, Run, RunId};
 
 use self::instances::{InstanceProcesses, Launcher};
 use self::run_output::RunOutput;

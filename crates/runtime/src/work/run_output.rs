@@ -7,8 +7,9 @@
 
 use std::collections::VecDeque;
 
+use mutirao_core::Input;
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::{Input, RunId};
+use mutirao_state_machine::RunId;
 
 use crate::limits::OUTPUT_CHUNKS_PER_TURN;
 

@@ -1,9 +1,9 @@
 //! Connects the service executor to the event loop: forwards its reports and outgoing calls, and returns the responses.
 
-use mutirao_core::{CoreInput, SERVICES_LINK, ServiceCall};
+use mutirao_core::{Input, SERVICES_LINK, ServiceCall};
 use mutirao_service::{CallCallback, Failure, Report};
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::{Input, Outcome, RunId};
+use mutirao_state_machine::{Outcome, RunId};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::inner_call::CallWithdrawal;
 use mutirao_wire::{AttemptProgress, Body, Call, Message, RequestId, ServiceOffer, Stream};
@@ -21,11 +21,11 @@ impl Report for MailboxSender {
     }
 
     fn progress(&self, progress: AttemptProgress) {
-        self.notify_core(CoreInput::Progress(Box::new(progress)));
+        self.notify_core(Input::Progress(Box::new(progress)));
     }
 
     fn failure_cause(&self, run: RunId, cause: Cause) {
-        self.notify_core(CoreInput::FailureCause(run, cause));
+        self.notify_core(Input::FailureCause(run, cause));
     }
 
     fn offers(&self, offers: Vec<ServiceOffer>) {
@@ -35,7 +35,7 @@ impl Report for MailboxSender {
     fn call(&self, run: RunId, call: Call, answer: CallCallback) {
         self.run_on_loop(move |reactor| {
             let call = reactor.work.open_calls.begin(run, call, answer);
-            reactor.pass_core_input(call);
+            reactor.pass_input(call);
         });
     }
 
@@ -71,11 +71,11 @@ impl OpenCalls {
     }
 
     /// Assigns an id to a call, and returns the input that submits it to the core.
-    fn begin(&mut self, run: RunId, call: Call, answer: CallCallback) -> CoreInput {
+    fn begin(&mut self, run: RunId, call: Call, answer: CallCallback) -> Input {
         self.last_id += 1;
         let id = RequestId::new(self.last_id.to_string()).expect("a number is short");
         self.open.insert(id.clone(), (run, answer));
-        CoreInput::ServiceCall(Box::new(ServiceCall { run, id, call }))
+        Input::ServiceCall(Box::new(ServiceCall { run, id, call }))
     }
 
     /// Returns the core inputs that cancel a run's pending calls.

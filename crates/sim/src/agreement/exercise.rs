@@ -6,7 +6,7 @@
 //! 1. **An outage or a partition archives no group.** A group stays as long as all masters have it on their disks.
 //! 2. **No data is archived.** The ledger of an archived group has no setting and no lease.
 
-use mutirao_core::CoreInput;
+use mutirao_core::Input;
 use serde_json::Value;
 
 use crate::context::InvariantResult;
@@ -28,7 +28,7 @@ impl World {
             return Err(format!("master {host} sets aside a group with data: {text}"));
         }
         self.machines[host].archives += 1;
-        self.deliver(host, MachineEvent::Input(CoreInput::GroupArchived(Ok(()))))
+        self.deliver(host, MachineEvent::Input(Input::GroupArchived(Ok(()))))
     }
 }
 

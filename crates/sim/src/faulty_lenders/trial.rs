@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use mutirao_core::{CoreInput, FileEvent};
+use mutirao_core::{FileEvent, Input};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::refusals::DISK_IS_FULL;
-use mutirao_state_machine::{Input, LinkId, Outcome, Output, RunId};
+use mutirao_state_machine::{LinkId, Outcome, Output, RunId};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{FETCHED, FETCHING};
 use mutirao_wire::slots::{FILES_OUT_OF_REACH, ISOLATED_METHOD, SlotMessage};
@@ -120,8 +120,8 @@ impl BorrowingTrial<'_> {
         Ok(trial.stats)
     }
 
-    fn deliver(&mut self, host: HostId, input: impl Into<CoreInput>) -> InvariantResult {
-        self.world.deliver(host, MachineEvent::Input(input.into()))
+    fn deliver(&mut self, host: HostId, input: Input) -> InvariantResult {
+        self.world.deliver(host, MachineEvent::Input(input))
     }
 
     fn submit(&mut self, is_local: bool) -> InvariantResult {
@@ -223,7 +223,7 @@ impl BorrowingTrial<'_> {
 
     fn report(&mut self, key: RunKey, text: &str) -> InvariantResult {
         let attempt = self.commands[&key].attempt.clone();
-        self.deliver(key.0, CoreInput::Progress(Box::new(AttemptProgress { attempt, result: Json::trusted(text) })))
+        self.deliver(key.0, Input::Progress(Box::new(AttemptProgress { attempt, result: Json::trusted(text) })))
     }
 
     fn handle_event(&mut self, event: TrialEvent) -> InvariantResult {
@@ -239,7 +239,7 @@ impl BorrowingTrial<'_> {
             TrialEvent::Fetched(key) => self.on_inputs_fetched(key)?,
             TrialEvent::Fails(key, ..) if !self.commands.contains_key(&key) => {}
             TrialEvent::Fails(key, cause, detail) => {
-                self.deliver(key.0, CoreInput::FailureCause(key.2, cause))?;
+                self.deliver(key.0, Input::FailureCause(key.2, cause))?;
                 self.handle_event(TrialEvent::End(
                     key,
                     Outcome::Failed { detail: detail.to_owned(), result: None, retry: true },
@@ -266,7 +266,7 @@ impl BorrowingTrial<'_> {
             if self.world.context.now < self.unreachable_until[self.owner_of(key.0)] || !self.is_current(&attempt) {
                 return self.handle_event(TrialEvent::Fails(key, Cause::FilesOutOfReach, FILES_OUT_OF_REACH));
             }
-            self.deliver(HOME, CoreInput::Files(Box::new(attempt), FileEvent::RequestsStart))?;
+            self.deliver(HOME, Input::Files(Box::new(attempt), FileEvent::RequestsStart))?;
             self.report(key, FETCHED)?;
         }
         self.stats.starts += usize::from(self.commands[&key].speculative_since.is_none());

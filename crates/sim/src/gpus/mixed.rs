@@ -7,9 +7,9 @@
 //!
 //! The test prints each kind's waiting times, and how much the cards were used while jobs arrived.
 
-use mutirao_core::CoreInput;
+use mutirao_core::Input;
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::{Input, Outcome};
+use mutirao_state_machine::Outcome;
 use mutirao_wire::Json;
 use mutirao_wire::gpus::Gpu;
 use mutirao_wire::needs::WorkerResources;
@@ -75,7 +75,7 @@ fn start_lab(masters: usize, has_gpu_slots: bool) -> ScriptedLab {
         for change in
             [WorkerAdjustment::Limits { slots: SLOTS, resources, grace: SECOND }, WorkerAdjustment::Gpus(gpus)]
         {
-            lab.world.deliver(host, MachineEvent::Input(CoreInput::Adjust(Box::new(change)))).unwrap();
+            lab.world.deliver(host, MachineEvent::Input(Input::Adjust(Box::new(change)))).unwrap();
         }
     }
     lab.advance(SECOND * 2);

@@ -28,7 +28,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 pub(super) use cards::CardOracle;
-use mutirao_core::{CoreInput, FileEvent};
+use mutirao_core::{FileEvent, Input};
 use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::grace_policy::GracePolicy;
@@ -285,7 +285,7 @@ impl World {
         };
         let adjustment = WorkerAdjustment::Gpus(cards.iter().map(measure).collect());
         machine.gpus_measured_at = now;
-        self.deliver(host, MachineEvent::Input(CoreInput::Adjust(Box::new(adjustment))))
+        self.deliver(host, MachineEvent::Input(Input::Adjust(Box::new(adjustment))))
     }
 
     /// The duration of a run that has just started, and that takes `whole` on good cards without a checkpoint.
@@ -315,6 +315,6 @@ impl World {
         let Some((&(_, start, found), master)) = latest.zip(master) else { return Ok(()) };
         self.checkpoints.saved.insert(job_id.clone(), found + self.context.now.since(start));
         let event = FileEvent::SavedCheckpoint(*number);
-        self.deliver(master, MachineEvent::Input(CoreInput::Files(Box::new(attempt), event)))
+        self.deliver(master, MachineEvent::Input(Input::Files(Box::new(attempt), event)))
     }
 }

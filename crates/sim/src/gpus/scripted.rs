@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use mutirao_core::Input;
 use mutirao_state_machine::grace_policy::GracePolicy;
-use mutirao_state_machine::{Input, LinkId, Outcome, Output, RunId};
+use mutirao_state_machine::{LinkId, Outcome, Output, RunId};
 use mutirao_wire::decode;
 use serde_json::{Value, json};
 
@@ -54,7 +55,7 @@ impl ScriptedLab {
     }
 
     pub(super) fn deliver(&mut self, host: HostId, input: Input) {
-        self.world.deliver(host, MachineEvent::Input(input.into())).unwrap();
+        self.world.deliver(host, MachineEvent::Input(input)).unwrap();
     }
 
     pub(super) fn submit(&mut self, master: HostId, name: &str, mut line: Value) {

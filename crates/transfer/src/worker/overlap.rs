@@ -9,7 +9,7 @@ use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use mutirao_core::CoreInput;
+use mutirao_core::Input;
 use mutirao_files::link::TransferPeer;
 
 use super::RunFiles;
@@ -89,7 +89,7 @@ fn release_slots(run_files: &RunFiles, disk_bytes: u64) {
         // Check disk space conservatively: every other run may release its slots too, and inputs are stored twice
         // (cache and copy).
         if free / 2 >= disk_bytes.saturating_mul(transfers.files.runs.len() as u64) {
-            transfers.host.notify_core(CoreInput::ReleaseSlots(run));
+            transfers.host.notify_core(Input::ReleaseSlots(run));
         }
     });
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering::SeqCst};
 use std::time::Duration;
 
-use mutirao_core::CoreInput;
+use mutirao_core::Input;
 use mutirao_service::{Failure, Workspace};
 use mutirao_state_machine::Outcome;
 use mutirao_wire::command::CommandSpec;
@@ -55,9 +55,9 @@ impl StartWait {
 }
 
 impl RunFiles {
-    fn progress(&self, text: &str) -> Option<CoreInput> {
+    fn progress(&self, text: &str) -> Option<Input> {
         let attempt = attempt_of(&self.instructions.folder)?;
-        Some(CoreInput::Progress(Box::new(AttemptProgress { attempt, result: Json::trusted(text) })))
+        Some(Input::Progress(Box::new(AttemptProgress { attempt, result: Json::trusted(text) })))
     }
 
     /// Makes the run ask the master for permission to start after its setup instead of before, so that the job can
@@ -106,7 +106,7 @@ impl Transfers<'_> {
                 self.schedule_transfer_poll();
             }
             if let Some((traffic, attempt)) = traffic.zip(attempt_of(&run_files.instructions.folder)) {
-                self.host.notify_core(CoreInput::Progress(Box::new(traffic.report(attempt))));
+                self.host.notify_core(Input::Progress(Box::new(traffic.report(attempt))));
             }
         }
     }

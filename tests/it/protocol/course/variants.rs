@@ -2,8 +2,8 @@
 
 use std::sync::Mutex;
 
-use mutirao_core::Node;
-use mutirao_state_machine::{Config, Identity, Input, LinkId, Output, WorkerConfig};
+use mutirao_core::{Core, Input, Startup};
+use mutirao_state_machine::{Config, Identity, LinkId, Output, WorkerConfig};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Role, ServerId, decode, encode};
 use serde_json::{Value, json};
@@ -117,7 +117,8 @@ fn a_master_of_version_1_is_a_living_peer_and_gets_our_worker_on_each_connection
 /// closes the link.
 fn timeline(config: Config, lines: &[(u64, Value)]) -> (Vec<u64>, u64) {
     let identity = Identity { server_id: ServerId::new("own").unwrap(), name: "own".to_owned() };
-    let mut node = Node::new(config, identity, 1, Time::ZERO).unwrap();
+    let startup = Startup::new(config, identity, 1, 1).unwrap();
+    let mut node = Core::start(startup, std::time::Duration::ZERO, Time::ZERO).unwrap();
     node.handle(Input::Tick, Time::ZERO);
     let opened = |output| if let Output::Open { link, .. } = output { Some(link) } else { None };
     let link = std::iter::from_fn(|| node.poll_output()).find_map(opened).unwrap_or(LinkId(2));
@@ -130,6 +131,7 @@ fn timeline(config: Config, lines: &[(u64, Value)]) -> (Vec<u64>, u64) {
         for (_, line) in lines.iter().filter(|(at, _)| *at == ms) {
             node.handle(Input::Message { link, message: decode(line.to_string().as_bytes()).unwrap() }, now);
         }
+        node.handle(Input::Settle, now);
         while let Some(output) = node.poll_output() {
             match output {
                 Output::Send { link: to, .. } if to == link => sent.push(ms),

@@ -11,10 +11,11 @@
 
 use std::time::Duration;
 
-use mutirao_loans::course::{CourseLoanRecord, CourseRequestPurpose, CourseRequester, MAX_SENDS, REQUEST_TIMEOUT};
+use mutirao_loans::course::{CourseRequestPurpose, CourseRequester, MAX_SENDS, REQUEST_TIMEOUT};
 use mutirao_loans::whole as loans;
 use mutirao_loans::whole::{ArrivingWorker, LoanRequestToken};
 use mutirao_state_machine::LogLevel;
+use mutirao_state_machine::course_state::CourseLoanRecord;
 use mutirao_wire::course::{Loan, LoanState, Party, Payload};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, LoanAnswer, OfferedWorker, ServerId};

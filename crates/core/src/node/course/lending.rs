@@ -11,9 +11,10 @@
 
 use std::time::Duration;
 
-use mutirao_loans::course::{CourseLoanRecord, CourseNotice, CourseRequestPurpose, CourseRequester, WorkerEpoch};
+use mutirao_loans::course::{CourseNotice, CourseRequestPurpose, CourseRequester};
 use mutirao_loans::whole as loans;
 use mutirao_loans::whole::{LendRefusal, WorkerOffer};
+use mutirao_state_machine::course_state::{CourseLoanRecord, WorkerEpoch};
 use mutirao_state_machine::{Effect, LinkId, Output};
 use mutirao_wire::course::{Loan, LoanState, Master, Party, Payload};
 use mutirao_wire::time::Time;

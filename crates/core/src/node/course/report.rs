@@ -1,7 +1,8 @@
 //! Builds the `performance_report` that a master sends to the course's metrics collector every 10 s.
 
-use mutirao_loans::course::{CourseLoanRecord, CourseRequestPurpose, HEARTBEAT_INTERVAL};
+use mutirao_loans::course::{CourseRequestPurpose, HEARTBEAT_INTERVAL};
 use mutirao_sorted::SortedSet;
+use mutirao_state_machine::course_state::CourseLoanRecord;
 use mutirao_wire::course::{LoanState, Master, Party, Payload};
 use mutirao_wire::time::{Time, micros};
 use mutirao_wire::{EventKind, ServerId, Status};

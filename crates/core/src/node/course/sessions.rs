@@ -17,10 +17,8 @@
 //!
 //! From then on, `check_sessions` sends heartbeats and enforces deadlines.
 
-use mutirao_loans::course::{
-    CourseLoanRecord, CourseRequester, CourseSession, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, REQUEST_TIMEOUT,
-    WorkerEpoch,
-};
+use mutirao_loans::course::{CourseRequester, CourseSession, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, REQUEST_TIMEOUT};
+use mutirao_state_machine::course_state::{CourseLoanRecord, WorkerEpoch};
 use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::course::{LoanState, Master, Party, Payload};
 use mutirao_wire::time::Time;

@@ -1,6 +1,7 @@
 //! Tests that the node passes events to the scheduler. Each job is identified by its `KEY`, which is also its `PARAMS`.
 
-use mutirao_state_machine::{Config, Identity, Input, LinkId, Output, QueueConfig};
+use crate::Input;
+use mutirao_state_machine::{Config, Identity, LinkId, Output, QueueConfig};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, Durability, JobRef, ServerId, decode};
 use serde_json::{Value, json};

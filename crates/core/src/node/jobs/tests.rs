@@ -1,6 +1,7 @@
 //! Tests of how a node answers requests about jobs.
 
-use mutirao_state_machine::{Config, Identity, Input, LinkId, Output, QueueConfig, StateMachine};
+use crate::Input;
+use mutirao_state_machine::{Config, Identity, LinkId, Output, QueueConfig, StateMachine};
 use mutirao_wire::{Attempt, Durability, JobStatus, Message, NativeWorker, ServerId, ServiceOffer, WorkerAlive};
 use mutirao_wire::{JobsQuery, Json, ServiceName};
 use proptest::prelude::*;

@@ -7,7 +7,7 @@ use std::sync::Weak;
 use std::thread;
 use std::time::Duration;
 
-use mutirao_core::CoreInput;
+use mutirao_core::Input;
 use mutirao_process::tree::ProcessTree;
 use mutirao_service::Report;
 use mutirao_sorted::SortedMap;
@@ -53,7 +53,7 @@ impl GuestThrottle {
         // their slots again at once.
         let free = rules.free_cores;
         if free != free_before {
-            mailbox.notify_core(CoreInput::FreeCores(free));
+            mailbox.notify_core(Input::FreeCores(free));
         }
         rules.starved().for_each(|run| mailbox.progress(starvation_report(guests[&run].0.clone())));
         self.rules = rules;

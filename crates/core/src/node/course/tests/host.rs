@@ -4,11 +4,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_loans::course::{CourseSettings, CourseState, HEARTBEAT_INTERVAL};
+use crate::node::{Input, Node};
+use mutirao_loans::course::{CourseSettings, HEARTBEAT_INTERVAL};
 use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine as core;
-use mutirao_state_machine::{Config, Identity, Input, LinkId, LoadConfig, Outcome, Output, Ticket, WorkerConfig};
+use mutirao_state_machine::course_state::CourseState;
+use mutirao_state_machine::{Config, Identity, LinkId, LoadConfig, Outcome, Output, Ticket, WorkerConfig};
 use mutirao_wire::course::{Master, Party, Range};
 use mutirao_wire::time::{Time, micros};
 use mutirao_wire::{Address, Decoded, Json, Prepared, Role, ServerId, ServiceName, ServiceOffer, Session};
@@ -17,7 +19,6 @@ use serde_json::{Value, json};
 
 use super::super::sum_range;
 use super::recording::{RecordedRun, kind};
-use crate::Node;
 
 /// How long the queue must stay beyond a threshold before the master enters or leaves saturation. It equals three
 /// samples taken a second apart.

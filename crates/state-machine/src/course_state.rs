@@ -17,7 +17,7 @@ const MAX_LOANS: usize = 256;
 /// Maximum number of workers whose epochs are kept.
 const MAX_WORKER_EPOCHS: usize = 1024;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CourseState {
     /// This master's workers, oldest first.
     pub workers: Vec<WorkerEpoch>,
@@ -26,14 +26,14 @@ pub struct CourseState {
     pub lent: Vec<CourseLoanRecord>,
     pub borrowed: Vec<CourseLoanRecord>,
     /// The most recent answers about loans and registrations, as (request type, request digest, answer line).
-    pub(crate) answers: VecDeque<(String, Uuid, String)>,
+    pub answers: VecDeque<(String, Uuid, String)>,
     /// The state of this node as a worker.
     #[serde(rename = "standing")]
     pub worker_state: CourseWorkerState,
 }
 
 /// A worker, and its epoch when it was last with its home master.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct WorkerEpoch {
     pub party: Party,
     pub epoch: u64,
@@ -42,7 +42,7 @@ pub struct WorkerEpoch {
     pub is_native: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CourseLoanRecord {
     pub loan: Loan,
     pub state: LoanState,
@@ -111,7 +111,7 @@ impl CourseState {
         self.workers.push(entry);
     }
 
-    pub(super) fn check_invariants(&self) {
+    pub fn check_invariants(&self) {
         for record in self.lent.iter().filter(|it| it.state.is_open()) {
             assert_eq!(self.open_loan(&record.worker()), Some(record), "a worker has one loan at a time");
         }
