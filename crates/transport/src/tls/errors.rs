@@ -133,6 +133,7 @@ pub(super) fn conversion_hint(file: &[u8], tool: &str) -> Option<String> {
         _ if has("CERTIFICATE REQUEST-----") => {
             "it is a certificate signing request; have it signed with `openssl x509 -req`".to_owned()
         }
+        _ if file.contains(&0) => mutirao_wire::text::NotText::Nul.to_string(),
         _ => return None,
     })
 }
