@@ -8,7 +8,6 @@ because a ptrace stop never makes a system call fail with `EINTR`. Dangling link
 other systems.
 """
 
-import argparse
 import os
 from dataclasses import dataclass, field, fields
 from typing import Any, Optional
@@ -40,8 +39,6 @@ class ExecutorSettings(ExecutorSettingsBase):  # type: ignore[misc]
         metadata={"help": "Let neighbouring labs run steps too; they then get the steps' files and software."},
     )
     local: bool = field(default=False, metadata={"help": "Run steps only on the master's own workers."})
-    # It has no effect, and is accepted because existing commands and profiles have it.
-    share_environment: bool = field(default=False, metadata={"help": argparse.SUPPRESS})
     trust_inputs: bool = field(
         default=False, metadata={"help": "Do not check whether steps use files that their rules do not declare."}
     )

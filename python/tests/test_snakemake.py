@@ -212,7 +212,7 @@ rule launch:
 
     assert is_kept_in_the_lab(log) == [False]
     monkeypatch.delenv("NODE_NEIGHBOURS")
-    assert is_kept_in_the_lab(run(snakefile, "--force", "greeted", "--mutirao-share-environment")) == [True]
+    assert is_kept_in_the_lab(run(snakefile, "--force", "greeted")) == [True]
     assert is_kept_in_the_lab(run(snakefile, "--force", "greeted", "--mutirao-neighbours")) == [False]
 
 

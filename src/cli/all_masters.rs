@@ -19,10 +19,6 @@ pub(super) struct MasterScopeArgs {
     /// Query only this master, not the whole cluster
     #[arg(long)]
     pub(super) local: bool,
-
-    /// Keep the words and the exit codes of the old spelling
-    #[arg(long, hide = true)]
-    pub(super) as_before: bool,
 }
 
 /// Lets a command use a partial answer, after telling the user so.

@@ -23,7 +23,7 @@ use crate::cli::output::table::{self, TableColumns};
 /// Options of `node call`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
-#[command(mut_arg("patience", |arg| arg.default_value("5").help(TIMEOUT_HELP)))]
+#[command(mut_arg("connection_timeout", |arg| crate::cli::node_args::as_patience(arg).default_value("5").help(TIMEOUT_HELP)))]
 pub(crate) struct CallArgs {
     /// Service and method to call, and its parameters as any JSON value; without them, the available services are
     /// listed. The first argument may be HOST:PORT, the same as --to

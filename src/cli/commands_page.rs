@@ -11,7 +11,6 @@ use mutirao_cli_support::ProgramName;
 use mutirao_lab::roster::MemberRole;
 use mutirao_supervisor::machine::{MachineConfig, NEW_MASTER_OPTION};
 
-use super::old_spellings::{OptionChange, SPELLINGS};
 use super::{credentials, exit, help};
 
 /// If this variable is set, the test writes the page instead of comparing it.
@@ -93,18 +92,6 @@ const EXIT_CODE_NOTES: &str = "
 number. `mutirao lock run` exits with 127 if the command does not exist, and with 126 if it cannot be run.
 ";
 
-const OLD_SPELLINGS_INTRO: &str = "
-## Old spellings
-
-Commands from earlier releases still work, with the same options, output and exit codes. The help does not list them, and they print no
-warning. The last column gives the new option names. The new commands accept the old names too, unless another option now
-uses them. `--patience` is `--timeout`, except in `submit`, `each` and `call`. `--local` asks one master only. An old command also keeps any behaviour
-that differs from the new one. `member group`, `member masters` and `member workers` are the tables that `member ls` joins.
-
-| old | stands for | options in the new spelling |
-|---|---|---|
-";
-
 /// A row of a table of options, as Markdown.
 #[derive(Debug, PartialEq)]
 struct OptionRow {
@@ -134,7 +121,7 @@ fn index(program: &Command, shared: &[OptionRow]) -> String {
     for (code, meaning) in exit::all().iter() {
         page += &format!("| {code} | {meaning} |\n");
     }
-    page + EXIT_CODE_NOTES + &old_spellings()
+    page + EXIT_CODE_NOTES
 }
 
 fn command_page(path: &str, command: &Command, shared: &[OptionRow]) -> String {
@@ -290,23 +277,6 @@ fn cell(text: &str) -> String {
     text.replace('|', "\\|").replace('\n', " ")
 }
 
-/// Renders the table of old command and option names, with their replacements.
-fn old_spellings() -> String {
-    let mut text = OLD_SPELLINGS_INTRO.to_owned();
-    for row in SPELLINGS {
-        let change = |change: &OptionChange| match *change {
-            OptionChange::Renamed(old, new) => Some(format!("`--{old}` is `--{new}`")),
-            OptionChange::Moved(old, command) => Some(format!("`--{old}` belongs to `{command}`")),
-            OptionChange::Always(old) => Some(format!("`--{old}` is not needed")),
-            OptionChange::Hidden(_) | OptionChange::Required(..) => None,
-        };
-        let changes: Vec<String> = row.changes.iter().filter_map(change).collect();
-        let shown = row.new.trim_end_matches(" --as-before");
-        let _ = writeln!(text, "| `{}` | `{}` | {} |", row.old, shown, changes.join(", "));
-    }
-    text
-}
-
 #[test]
 fn the_pages_match_the_definitions() {
     let pages = pages();
@@ -342,11 +312,10 @@ fn text_after_a_default_is_part_of_the_description() {
 fn the_launcher_knows_all_first_words() {
     let tree = super::command(ProgramName::Node);
     let commands = tree.get_subcommands().map(Command::get_name);
-    let old = SPELLINGS.iter().filter_map(|row| row.old.split(' ').next());
     let names = |arg| Arg::get_long(arg).into_iter().chain(Arg::get_all_aliases(arg).unwrap_or_default());
     let options = tree.get_arguments().flat_map(names).map(|name| format!("--{name}\n"));
-    let options = options.chain(super::originals::long_options().map(|name| format!("{name}\n")));
-    let words: BTreeSet<String> = commands.chain(old).map(|word| format!("{word}\n")).chain(options).collect();
+    let options = options.chain(super::originals::first_words().map(|name| format!("{name}\n")));
+    let words: BTreeSet<String> = commands.map(|word| format!("{word}\n")).chain(options).collect();
     compare("src/cli/launcher_words.txt", &String::from_iter(words));
 }
 

@@ -1,7 +1,7 @@
-//! Checks that the parser still has every command, argument and option of the releases in `tests/compatibility`.
+//! Checks that the parser still has every documented command, argument and option of the latest release.
 //!
-//! Each release's `flags.txt` has one line per command, such as `node job ls`, followed by one indented line per
-//! argument or option. That line has the syntax as shown in the help, and then notes, separated by two spaces.
+//! Its `flags.txt` in `tests/compatibility` has one line per command, such as `node job ls`, followed by one indented
+//! line per argument or option. That line has the syntax as shown in the help, and then notes, separated by two spaces.
 //!
 //! ```text
 //!    -p, --port <PORT>  [default: 8000]  [env: NODE_PORT]  [values: 80, 8000]  [hidden]
@@ -11,75 +11,31 @@
 //! compares them with the recorded ones. Any other difference is an error, unless it is listed in [`DIFFERENCES`].
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
-use std::path::Path;
 use std::sync::LazyLock;
 use std::{env, fs};
 
 use clap::{Arg, Command};
 use mutirao_cli_support::ProgramName;
 
-use super::old_spellings::{self, SPELLINGS};
-
 /// If this variable is set to a path, a test writes the current version's flag list there.
 const WRITE_VARIABLE: &str = "MUTIRAO_WRITE_FLAGS";
 
-/// A recorded line that the parser now declares differently, in a form that accepts everything the recorded one did.
+/// A recorded line that the parser declares differently on purpose. The changelog has the upgrade step.
 struct AllowedDifference {
     commands: &'static [&'static str],
     recorded: &'static str,
-    /// The line expected instead. `None` if the parser no longer has this argument.
-    current: Option<&'static str>,
+    /// The line expected instead.
+    current: &'static str,
 }
 
-const DIFFERENCES: &[AllowedDifference] = &[
-    // A token file still takes precedence over a member of the same name.
-    AllowedDifference { commands: &["admin revoke", "token revoke"], recorded: "[FILE]", current: Some("[NAME|FILE]") },
-    // The address is now optional, and its default has moved to `--to`. `tests/it` runs these commands with their old
-    // arguments.
-    AllowedDifference {
-        commands: &["status", "call", "send", "loans"],
-        recorded: "--to <HOST:PORT>",
-        current: Some("--to <HOST:PORT>  [default: 127.0.0.1:9101]  [env: NODE_TO]"),
-    },
-    AllowedDifference { commands: &["status"], recorded: "<HOST:PORT>", current: Some("[HOST:PORT]") },
-    AllowedDifference {
-        commands: &["status"],
-        recorded: "<HOST:PORT>  [default: 127.0.0.1:9101, or the node in NODE_TO]",
-        current: Some("[HOST:PORT]"),
-    },
-    AllowedDifference {
-        commands: &["loans"],
-        recorded: "[HOST:PORT]  [default: 127.0.0.1:9101]  [env: NODE_TO=]",
-        current: Some("[HOST:PORT]"),
-    },
-    // These commands now take a single list of words, which may start with the address.
-    AllowedDifference { commands: &["call", "send"], recorded: "<HOST:PORT>", current: None },
-    AllowedDifference {
-        commands: &["call"],
-        recorded: "[SERVICE.METHOD]",
-        current: Some("[SERVICE.METHOD] [PARAMS]..."),
-    },
-    AllowedDifference { commands: &["call"], recorded: "[PARAMS]  [default: null]", current: None },
-    // A subcommand name can now have several words.
-    AllowedDifference { commands: &["man"], recorded: "[SUBCOMMAND]", current: Some("[SUBCOMMAND]...") },
-    AllowedDifference {
-        commands: &["man"],
-        recorded: "[SUBCOMMAND]  [default: the program itself]",
-        current: Some("[SUBCOMMAND]..."),
-    },
-    // Only the name in the help differs.
-    AllowedDifference { commands: &["scale"], recorded: "<COPIES>", current: Some("<INSTANCES>") },
-    // These recorded lines are wrong because they were scraped from the help. The help hides the possible values of
-    // `--generation`, and a TOML table header in an example was mistaken for an argument.
-    AllowedDifference {
-        commands: &["partner", "class partner"],
-        recorded: "--generation <NAME>",
-        current: Some("--generation <NAME>  [values: auto, seed, 2025-2, 2026-1, 2026-2]"),
-    },
-    AllowedDifference { commands: &["apply"], recorded: "[services.web]", current: None },
-    AllowedDifference { commands: &["app apply"], recorded: "[apps.web]", current: None },
-];
+const DIFFERENCES: &[AllowedDifference] = &[AllowedDifference {
+    commands: &["batch pause", "batch resume", "batch set"],
+    recorded: "[NAME]...",
+    current: "<NAME>...",
+}];
+
+/// The record of the latest release.
+const RECORD: &str = include_str!("../../tests/compatibility/7f5d29eb/flags.txt");
 
 /// The parsed description of an argument or option in `flags.txt`.
 #[derive(Debug, Default)]
@@ -146,8 +102,7 @@ impl<'a> ArgSignature<'a> {
             && self.variable == recorded.variable
             && self.values.is_superset(&recorded.values)
             && self.values.is_empty() == recorded.values.is_empty()
-            // A newly hidden option is a break: options that moved to another command are still declared, but hidden
-            // and rejected.
+            // An option that has left the help is no longer documented.
             && (!self.is_hidden || recorded.is_hidden)
     }
 }
@@ -155,19 +110,13 @@ impl<'a> ArgSignature<'a> {
 /// The parser definition for the command with these words.
 fn definitions(words: &str) -> Option<Command> {
     static DECLARED: LazyLock<Command> = LazyLock::new(super::declared_tree);
-    // Add `--json`, an option of the old `join` command, to select that command instead of the current `join`, which
-    // takes an invitation.
-    let words = if words == "join" { "join --json" } else { words };
-    let mut words: Vec<OsString> = words.split_whitespace().map(OsString::from).collect();
-    let old = old_spellings::rewrite(&mut words, &DECLARED);
     // Build only the relevant subtree, because building the whole tree for every command would take seconds.
-    let tree = match words.first() {
+    let tree = match words.split_whitespace().next() {
         Some(first) => Command::new("node").subcommand(DECLARED.find_subcommand(first)?.clone()),
         None => DECLARED.clone(),
     };
-    let tree = super::finish_tree(ProgramName::Node, tree, old, super::CommandScope::All);
-    let mut path = words.iter().take_while(|word| !word.to_string_lossy().starts_with("--"));
-    let mut command = path.try_fold(&tree, |command, word| command.find_subcommand(word))?.clone();
+    let tree = super::finish_tree(ProgramName::Node, tree, super::CommandScope::All);
+    let mut command = words.split_whitespace().try_fold(&tree, |command, word| command.find_subcommand(word))?.clone();
     // Building adds `--help` and the settings implied by the value types.
     command.build();
     Some(command)
@@ -213,18 +162,13 @@ fn declared_lines(command: &Command) -> Vec<String> {
     lines
 }
 
-/// The current version's flag list, including old spellings and hidden options.
+/// The current version's flag list, including aliases and hidden options.
 fn declared_list() -> String {
     let mut paths = vec![String::new()];
     super::visit_commands("", &mut super::declared_tree(), super::CommandScope::All, &mut |path, _| {
         paths.push(path.to_owned())
     });
-    let mut commands: BTreeSet<String> = paths.iter().cloned().collect();
-    for row in SPELLINGS {
-        let below = paths.iter().filter_map(|path| path.strip_prefix(row.command()));
-        let below = below.filter(|rest| rest.is_empty() || rest.starts_with(' '));
-        commands.extend(below.map(|rest| format!("{}{rest}", row.old)));
-    }
+    let commands = BTreeSet::from_iter(paths);
     let mut list = String::new();
     for words in commands {
         list += format!("node {words}").trim_end();
@@ -259,7 +203,7 @@ fn breaking_changes(list: &str) -> Vec<String> {
         let declared = declared_lines(&command);
         // Options are matched by name, and positional arguments by position.
         let mut arguments = declared.iter().filter(|line| ArgSignature::parse(line).long.is_none());
-        for line in recorded.into_iter().filter_map(|line| expected(words, line)) {
+        for line in recorded.into_iter().map(|line| expected(words, line)) {
             let item = ArgSignature::parse(line);
             let now = match item.long {
                 Some(_) => declared.iter().find(|line| ArgSignature::parse(line).long == item.long),
@@ -275,44 +219,25 @@ fn breaking_changes(list: &str) -> Vec<String> {
     breaks
 }
 
-/// The line that the current parser must declare for a recorded `line`, according to `DIFFERENCES`. `None` if the
-/// argument was removed on purpose.
-fn expected<'a>(words: &str, line: &'a str) -> Option<&'a str> {
+/// The line that the current parser must declare for a recorded `line`, according to `DIFFERENCES`.
+fn expected<'a>(words: &str, line: &'a str) -> &'a str {
     let known = DIFFERENCES.iter().find(|it| it.commands.contains(&words) && it.recorded == line);
-    known.map_or(Some(line), |difference| difference.current)
-}
-
-/// The name and flag list of each recorded release.
-fn releases() -> Vec<(String, String)> {
-    let records = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility");
-    let entries = fs::read_dir(records).unwrap().map(Result::unwrap).filter(|entry| entry.path().is_dir());
-    let with_list = |entry: fs::DirEntry| {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let list = fs::read_to_string(entry.path().join("flags.txt")).expect(&name);
-        (name, list)
-    };
-    let releases: Vec<_> = entries.map(with_list).collect();
-    assert!(releases.len() >= 3, "records are missing");
-    releases
+    known.map_or(line, |difference| difference.current)
 }
 
 #[test]
-fn every_command_and_option_of_earlier_releases_is_still_there() {
-    let mut found = Vec::new();
-    for (release, list) in releases() {
-        found.extend(breaking_changes(&list).iter().map(|what| format!("{release}: {what}")));
-    }
-    assert!(found.is_empty(), "scripts of earlier releases would break:\n{}", found.join("\n"));
+fn every_recorded_command_and_option_is_still_there() {
+    let found = breaking_changes(RECORD);
+    assert!(found.is_empty(), "scripts that follow the manual would break:\n{}", found.join("\n"));
 }
 
 #[test]
 fn every_listed_difference_is_about_a_recorded_line() {
-    let releases = releases();
-    let recorded: Vec<_> = releases.iter().flat_map(|(_, list)| commands(list)).collect();
+    let recorded = commands(RECORD);
     for difference in DIFFERENCES {
         for command in difference.commands {
             let exists = recorded.iter().any(|(words, lines)| words == command && lines.contains(&difference.recorded));
-            assert!(exists, "no release has `{}` in `{command}`", difference.recorded);
+            assert!(exists, "the record lacks `{}` in `{command}`", difference.recorded);
         }
     }
 }
@@ -323,17 +248,17 @@ fn each_kind_of_breaking_change_is_detected() {
     // Each case has a valid line, and an edit that makes it incompatible.
     for (words, line, from, to) in [
         ("job ls", "--json", "json", "yaml"),
-        ("status", "--wait <SECONDS>  [default: 5]", "5", "6"),
-        ("status", "--wait <SECONDS>  [default: 5]", "  [default: 5]", ""),
-        ("status", "--wait <SECONDS>  [default: 5]", " <SECONDS>", "[=<SECONDS>]"),
+        ("status", "--timeout <SECONDS>  [default: 5]", "5", "6"),
+        ("status", "--timeout <SECONDS>  [default: 5]", "  [default: 5]", ""),
+        ("status", "--timeout <SECONDS>  [default: 5]", " <SECONDS>", "[=<SECONDS>]"),
         ("master", "--release <JOBS>  [default: 60 % of it]  [env: NODE_RELEASE=]", "60", "50"),
         ("master", "--config <FILE>  [env: NODE_CONFIG=]", "NODE_CONFIG", "NODE_FILE"),
         ("proxy", "-p, --port <PORT>  [default: 8000]", "-p,", "-q,"),
-        ("completions", "<SHELL>  [possible values: bash, zsh]", "zsh", "csh"),
-        ("completions", "<SHELL>  [possible values: bash]", "  [possible values: bash]", ""),
+        ("tool completions", "<SHELL>  [possible values: bash, zsh]", "zsh", "csh"),
+        ("tool completions", "<SHELL>  [possible values: bash]", "  [possible values: bash]", ""),
         ("app scale", "<NAME>", "<NAME>", "[NAME]"),
         ("app scale", "<NAME>", "<NAME>", "<INSTANCES>"),
-        ("queue ls", "--limit <COUNT>  [hidden]", "  [hidden]", ""),
+        ("submit", "--for-make  [hidden]", "  [hidden]", ""),
     ] {
         assert_eq!(check(words, line), [""; 0]);
         assert_eq!(check(words, &line.replace(from, to)).len(), 1, "{words}: {line} with `{to}`");
@@ -344,7 +269,7 @@ fn each_kind_of_breaking_change_is_detected() {
 #[test]
 fn the_list_of_this_version_can_be_recorded() {
     let list = declared_list();
-    for command in ["node\n", "node job ls\n", "node jobs\n", "node manifest create\n", "node member group\n"] {
+    for command in ["node\n", "node job ls\n", "node class manifest create\n"] {
         assert!(list.contains(command), "{command}");
     }
     assert_eq!(breaking_changes(&list), [""; 0]);

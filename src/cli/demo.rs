@@ -69,7 +69,7 @@ pub(super) struct ClusterArgs {
     /// Keep the state and the logs of all nodes in this new or empty directory [default: a temporary directory, deleted
     /// at the end]
     #[arg(long, value_name = "DIR", value_parser = super::path::parser())]
-    keep_dir: Option<PathBuf>,
+    output_dir: Option<PathBuf>,
 
     /// Stop this long after the jobs are submitted, even if not all have finished
     #[arg(long = "for", value_name = "SECONDS")]
@@ -114,7 +114,7 @@ restarts them one by one without losing a request.";
 #[derive(Args, Clone, Debug, PartialEq)]
 #[command(next_help_heading = "Web servers behind a proxy, instead of masters and workers")]
 #[group(conflicts_with_all = [
-    "masters", "workers", "jobs", "job_ms", "lending", "kill", "port", "keep_dir", "limit", "node_timeout",
+    "masters", "workers", "jobs", "job_ms", "lending", "kill", "port", "output_dir", "limit", "node_timeout",
 ])]
 struct WebArgs {
     /// Number of web servers
@@ -241,7 +241,7 @@ impl ClusterArgs {
             rule: rule(self.lending),
             kill: self.kill.clone(),
             port: self.port,
-            keep_dir: self.keep_dir.clone(),
+            keep_dir: self.output_dir.clone(),
             limit: self.limit.map(|limit| limit.0),
             timeout: self.node_timeout,
         }

@@ -13,7 +13,7 @@ use crate::cli::output::command_output::CommandOutput;
 
 /// Options of `node doctor`.
 #[derive(Args, Debug)]
-#[command(mut_arg("patience", |arg| arg.default_value("4.5").help("Time limit for all checks; a third per reply")))]
+#[command(mut_arg("connection_timeout", |arg| arg.default_value("4.5").help("Time limit for all checks; a third per reply")))]
 pub(crate) struct DoctorArgs {
     #[command(flatten)]
     node: NodeArgs,

@@ -23,12 +23,15 @@ const ALIASES: &[(&str, &[&str])] = &[
 
 /// Pairs of guessed subcommands and the tip to show for them. The first match wins.
 const TIPS: &[(&str, &str)] = &[
-    ("run", "`mutirao run` starts a long-running app; to run a command once, use `mutirao submit --wait -- COMMAND`"),
-    ("logs|log", "`mutirao logs` is for apps; to see a job's output, use `mutirao job show JOB`"),
-    ("ls|list|squeue|qstat|sacct|batches", "`mutirao job ls` lists jobs, and `mutirao batch ls` lists batches"),
-    ("kill|rm|delete|scancel|qdel", "to stop jobs, use `mutirao job cancel JOB` or `mutirao batch cancel BATCH`"),
+    ("run", "to run a command once, use `mutirao submit --wait -- COMMAND`; `mutirao app run` keeps one running"),
+    ("logs|log", "`mutirao job show JOB` shows a job's output, and `mutirao app logs APP` an app's"),
+    ("ls|list|jobs|ps|squeue|qstat|sacct|batches", "`mutirao job ls` lists jobs, and `mutirao batch ls` lists batches"),
+    (
+        "cancel|kill|rm|delete|scancel|qdel",
+        "to stop jobs, use `mutirao job cancel JOB` or `mutirao batch cancel BATCH`",
+    ),
     ("sbatch|srun|qsub|exec|add|enqueue", "to run a command, use `mutirao submit --wait -- COMMAND`"),
-    ("show|describe|inspect|wait|results", "use `mutirao job show JOB` or `mutirao batch results BATCH`"),
+    ("show|describe|inspect|wait|result|results", "use `mutirao job show JOB` or `mutirao batch results BATCH`"),
     ("retry|rerun|restart", "use `mutirao job retry JOB` or `mutirao batch retry BATCH`"),
     ("undo|revert", "to restore files, use `mutirao batch undo BATCH` or `mutirao job undo JOB`; `last` is the latest"),
     (
@@ -42,7 +45,7 @@ const TIPS: &[(&str, &str)] = &[
     ("resume|release", "use `mutirao batch resume BATCH`, or `mutirao job retry JOB` for a buried job"),
     ("parallel", "`mutirao each` runs a command per input, and `mutirao batch set BATCH -j COUNT` limits a batch"),
     ("clean|reset", "`mutirao job cancel --all` stops your jobs, and `mutirao batch rm BATCH` deletes a batch"),
-    ("sinfo|machines|info", "`mutirao member ls` lists the masters and workers"),
+    ("sinfo|machines|members|nodes|workers|info", "`mutirao member ls` lists the masters and workers"),
     ("start|init|server", "`mutirao up` starts a lab on this machine, and `mutirao down` stops it"),
     ("job kill|stop|rm|delete", "to stop a job, use `mutirao job cancel JOB`"),
     ("job submit|run|create", "to run a command, use `mutirao submit --wait -- COMMAND`"),
@@ -76,6 +79,8 @@ const OPTION_TIPS: &[(&str, &str, &str)] = &[
         "--env",
         "a retry keeps the job's variables; repeat its `mutirao submit` or `mutirao each` with --env",
     ),
+    ("lock run", "--every|--at|--cron|--zone|--missed", "to run a command on a schedule, use `mutirao schedule run`"),
+    ("queue ls", "--weight|--limit", "to change a queue, use `mutirao queue set`"),
     ("batch cancel", "--all", "to cancel all your jobs, use `mutirao job cancel --all`"),
 ];
 
@@ -135,7 +140,7 @@ mod tests {
 
     #[test]
     fn a_guess_works_or_names_the_right_command() {
-        for line in ["job logs a-1-1", "job logs -f a-1-1", "job wait a-1-1", "job list", "worker ls", "batch logs"] {
+        for line in ["job logs a-1-1", "job logs -f a-1-1", "job wait a-1-1", "job list", "worker ls"] {
             parsed(&format!("node {line}")).unwrap_or_else(|error| panic!("{line}: {error}"));
         }
         for (line, command) in [
@@ -148,6 +153,9 @@ mod tests {
             ("job logs", "node job ls"),
             ("status --master localhost:9999", "--to HOST:PORT"),
             ("worker add", "node invite"),
+            ("jobs", "node job ls"),
+            ("lock run x --every 1 -- true", "node schedule run"),
+            ("queue ls x --weight 2", "node queue set"),
             ("undo", "node batch undo"),
             ("stop", "node down"),
             ("trash rm", "node trash empty"),

@@ -45,8 +45,8 @@ pub(crate) struct HistoryArgs {
     worker: Option<String>,
 
     /// Only jobs with these statuses, or events of these kinds, such as failed,PEER_TIMEOUT
-    #[arg(long, value_parser = parse_state)]
-    state: Option<BTreeSet<&'static str>>,
+    #[arg(long, alias = "state", value_name = "STATE", value_parser = parse_state)]
+    status: Option<BTreeSet<&'static str>>,
 
     /// Only entries of this kind: job, loan, election, failure or event
     #[arg(long, value_parser = parse_kind)]
@@ -89,14 +89,14 @@ fn parse_kind(text: &str) -> Result<HistoryKind, String> {
 
 /// Searches the history and prints the entries. Gaps in the results are reported on standard error.
 pub(crate) fn run(args: HistoryArgs) -> CliResult {
-    let HistoryArgs { about, node, service, worker, state, kind, limit, report, json } = args;
+    let HistoryArgs { about, node, service, worker, status, kind, limit, report, json } = args;
     if report.usage {
         return usage::run(&report, &node.to(), OutputStyle::for_stdout(json));
     }
     if let Some(address) = about.as_deref().filter(|word| is_plain_address(word)) {
         eprintln!("note: searching for the text {address}; to query the node at this address, write --to {address}");
     }
-    let states = state.unwrap_or_default();
+    let states = status.unwrap_or_default();
     let query =
         HistoryQuery { about, service, worker, state: states.first().copied(), kind, ..HistoryQuery::default() };
     let to = node.to();

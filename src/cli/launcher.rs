@@ -7,8 +7,8 @@
 //!
 //! | first argument | program |
 //! |---|---|
-//! | none, `--help`, `-h`, `-V`, a command or an option of `mutirao` | `mutirao` |
-//! | a later command, such as `app`, `job` or `backup` | `mutirao`, unless there is a script of that name |
+//! | none, `--help`, `-h`, `-V`, an option of `mutirao`, a command in [`RESERVED_COMMANDS`] | `mutirao` |
+//! | another command, such as `app`, `job` or `value` | `mutirao`, unless there is a script of that name |
 //! | `--version`, `-v` | Node.js if installed |
 //! | an existing file or module, `-`, an option that Node.js knows | Node.js if installed |
 //! | anything else, such as a misspelt command or option | `mutirao`, which reports the error |
@@ -24,17 +24,14 @@ use std::process::{Command, ExitCode, Stdio};
 /// The shell's exit code for a command that was not found.
 const NOT_FOUND: u8 = 127;
 
-/// The first arguments that `mutirao` accepts, one per line: commands, their old spellings, and master options. A test
-/// in `commands_page.rs` generates the file.
+/// The first arguments that `mutirao` accepts, one per line: commands and master options. A test in
+/// `commands_page.rs` generates the file.
 const WORDS: &str = include_str!("launcher_words.txt");
 
-/// The commands that go to `mutirao` even if a script of the same name exists. Never add to this list: `node app` may
-/// have started `app.js` before `app` became a command, so a script takes precedence over every newer command.
-const ORIGINAL_COMMANDS: &str = "\
-    apply backend batch bury call cancel cert check cluster collector compare completions demo doctor drain each elect export generate \
-    get help history jobs join keys kick lead lease leave listen load loans logs man manifest members nodes partner proxy ps publish queue read \
-    recover release remove replay resolve result resume run scale secret send set simulate status stop submit supervisor token top \
-    watch webserver why worker workers";
+/// The commands that go to `mutirao` even if a script of the same name exists. Never add to this list: people start
+/// `app.js` with `node app`, so a script takes precedence over every other command.
+const RESERVED_COMMANDS: &str =
+    "batch call demo doctor each help history join proxy queue status submit top why worker";
 
 /// The program that a command line is meant for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,12 +95,12 @@ fn target_program(first: Option<&OsStr>, exists: impl Fn(&Path) -> bool) -> Targ
     if word.starts_with('-') {
         return if ["-h", "-V"].contains(&&*word) { TargetProgram::Mutirao } else { TargetProgram::NodeJs };
     }
-    if has(ORIGINAL_COMMANDS, &word) {
+    if has(RESERVED_COMMANDS, &word) {
         return TargetProgram::Mutirao;
     }
     // Node.js also accepts a module name without its extension.
     let suffixes = match has(WORDS, &word) {
-        // For a known command such as `backup`, a plain file or directory of that name does not count as a script.
+        // For a known command such as `app`, a plain file or directory of that name does not count as a script.
         true => [".js", ".mjs", ".cjs", "/index.js", "/package.json"],
         false => ["", ".js", ".mjs", ".cjs", ".json"],
     };

@@ -1,9 +1,9 @@
 //! The command-line interface. Each subcommand has a module that defines its arguments and output. Node logic does not
 //! belong here.
 //!
-//! [`tree`] declares the commands, and [`old_spellings`] maps their former names. Each top-level command has a module
-//! of the same name, except that `master` and `worker` are in `node`, `schedule` is in `lock`, and `up`, `down`,
-//! `invite` and `join` are in `lab`. `output` prints text, tables and JSON for all of them.
+//! [`tree`] declares the commands. Each top-level command has a module of the same name, except that `master` and
+//! `worker` are in `node`, `schedule` is in `lock`, and `up`, `down`, `invite` and `join` are in `lab`. `output` prints
+//! text, tables and JSON for all of them.
 //!
 //! The larger commands are implemented in the crates `locks`, `demo`, `mqtt` and `batch`. Code that they share with
 //! this module is in `cli-support`.
@@ -41,7 +41,6 @@ mod member;
 mod names;
 mod node;
 mod node_args;
-mod old_spellings;
 mod originals;
 mod output;
 mod path;
@@ -72,7 +71,6 @@ use credentials::CredentialArgs;
 use help::screens::{self, HelpDetail};
 use mutirao_cli_support::{CliResult, CommandError, ProgramName};
 use node::{option_source, options};
-use old_spellings::Spelling;
 use tree::RootCommand;
 
 /// A node that monitors its peers, and tools to query nodes.
@@ -143,7 +141,7 @@ fn print_parser_message(error: &clap::Error) -> u8 {
 
 /// Builds the complete command tree for a program name, as shown in the help.
 fn command(name: ProgramName) -> clap::Command {
-    finish_tree(name, declared_tree(), None, CommandScope::All)
+    finish_tree(name, declared_tree(), CommandScope::All)
 }
 
 /// Selects the commands whose options and help are fully built. Building all of them would dominate the run time of a
@@ -167,26 +165,19 @@ impl CommandScope<'_> {
     }
 }
 
-/// The command tree with its declared options, before help texts and aliases are added.
+/// The command tree with its declared options, before help texts and stored defaults are added.
 fn declared_tree() -> clap::Command {
     CredentialArgs::add_to(Cli::command())
 }
 
-/// Adds help texts, option aliases and stored defaults to the tree. `old` is the legacy command spelling that the user
-/// typed, if any.
-fn finish_tree(
-    name: ProgramName,
-    tree: clap::Command,
-    old: Option<&Spelling>,
-    scope: CommandScope<'_>,
-) -> clap::Command {
+/// Adds help texts and stored defaults to the tree.
+fn finish_tree(name: ProgramName, tree: clap::Command, scope: CommandScope<'_>) -> clap::Command {
     let mut tree = tree
         .name(name.as_str())
         .bin_name(name.as_str())
         .long_about(help::long_about())
         .after_long_help(help::after_long_help(name));
     visit_commands("", &mut tree, scope, &mut |path, command| {
-        old_spellings::apply_option_changes(path, command, old);
         lab::stored::set_defaults(path, command);
         help::describe(name, path, command);
     });
@@ -234,13 +225,12 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
     guesses::rewrite(&mut arguments);
     guesses::warn_of_retry_timeout(&arguments);
     let tip = guesses::tip(&arguments);
-    let old = old_spellings::rewrite(&mut arguments, &tree);
     originals::rewrite(&mut arguments);
     args.append(&mut arguments);
     let mut args = submit::job_args::without_statuses(args);
     let typed: Vec<String> = args.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     let finish = |tree, scope| {
-        let mut definitions = without_stray_variables(finish_tree(name, tree, old, scope));
+        let mut definitions = without_stray_variables(finish_tree(name, tree, scope));
         visit_commands("", &mut definitions, scope, &mut |_, command| {
             *command = without_stray_variables(mem::take(command));
         });
@@ -284,7 +274,7 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
     let mut matches = parsed.map_err(explained)?;
     let subcommands = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
     let path: Vec<String> = subcommands.map(|(name, _)| name.to_owned()).collect();
-    if let Some(why) = node_args::misplaced_address(&matches, old.is_some()) {
+    if let Some(why) = node_args::misplaced_address(&matches) {
         return Err(with_usage(clap::Error::raw(ErrorKind::ArgumentConflict, why), define(), &path));
     }
     let credentials = CredentialArgs::from_matches(&definitions, &matches);
@@ -351,24 +341,40 @@ mod tests {
     fn every_request_about_jobs_and_services_has_its_subcommand() {
         for line in [
             "node submit --to a:1 sleep.run {}",
-            "node submit --wait=5 --follow shell.run -- ls -l",
+            "node submit --wait=5 --redirect shell.run -- ls -l",
             "node submit --file - --skip-bad",
-            "node result a-1-1 --wait --output",
-            "node result --key k --json",
-            "node cancel a-1-1",
-            "node bury --key k",
-            "node kick --all",
-            "node jobs --status buried --service sleep --list",
-            "node workers --json",
+            "node job show a-1-1 --wait -f -o x",
+            "node job show --key k --json",
+            "node job cancel a-1-1",
+            "node job bury --key k",
+            "node job retry --all",
+            "node job ls --status buried --service sleep",
+            "node member ls --json",
             "node call a:1",
             "node call a:1 primes.count {} --timeout 1",
             "node worker --master a:1 --slots 2 --allow-exec",
         ] {
             parsed(line).unwrap_or_else(|error| panic!("{line}: {error}"));
         }
-        for line in ["node submit", "node result", "node cancel", "node kick", "node kick a-1-1 --all"] {
+        for line in ["node submit", "node job show", "node job cancel", "node job retry", "node job retry a-1-1 --all"]
+        {
             assert!(parsed(line).is_err(), "{line}");
         }
+    }
+
+    #[test]
+    fn options_of_other_tools_are_aliases() {
+        let meaning = |line: &str| format!("{:?}", parsed(line).unwrap_or_else(|error| panic!("{line}: {error}")));
+        for (alias, own) in [
+            ("node coordinator --port 1", "node master --port 1"),
+            ("node history --state failed", "node history --status failed"),
+        ] {
+            assert_eq!(meaning(alias), meaning(own));
+        }
+        let Some(RootCommand::Submit(args)) = parsed("node submit x --timeout 5 --patience 1").unwrap().command else {
+            panic!("expected submit");
+        };
+        assert_eq!(args.to.timeout.0.as_secs(), 1);
     }
 
     /// Splits an example into words like a shell. The command ends before `|`, `<`, `>` or three spaces.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, Command, FromArgMatches};
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use mutirao_cli_support::credentials;
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::ask::AskError;
@@ -61,8 +61,13 @@ struct TypedTo {
     to: Vec<AddressList>,
 
     /// Connection timeout; also applies to each reply that is expected immediately
-    #[arg(long, value_name = "SECONDS", default_value = "10")]
-    patience: DurationArg,
+    #[arg(long = "timeout", value_name = "SECONDS", default_value = "10")]
+    connection_timeout: DurationArg,
+}
+
+/// Renames the connection timeout to `--patience`, for commands whose `--timeout` limits the work itself.
+pub(super) fn as_patience(connection_timeout: Arg) -> Arg {
+    connection_timeout.long("patience")
 }
 
 /// The target nodes of a command, and its request timeout.
@@ -91,7 +96,7 @@ impl Args for ToArgs {
 
 impl FromArgMatches for ToArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<ToArgs, clap::Error> {
-        let TypedTo { to, patience: timeout } = TypedTo::from_arg_matches(matches)?;
+        let TypedTo { to, connection_timeout: timeout } = TypedTo::from_arg_matches(matches)?;
         let named = AddressList(to.into_iter().flat_map(|named| named.0).collect());
         let is_fallback = is_fallback(matches);
         Ok(ToArgs { is_explicit: is_explicit(matches, "to"), is_fallback, ..ToArgs::new(named, timeout) })
@@ -241,8 +246,8 @@ pub(super) fn is_plain_address(word: &str) -> bool {
 }
 
 /// Returns an error message if the command line gives the target node twice, or has an address where a name is
-/// expected. If the command was typed in an old spelling (`is_old`), an address is still accepted as a name.
-pub(super) fn misplaced_address(mut matches: &ArgMatches, is_old: bool) -> Option<String> {
+/// expected.
+pub(super) fn misplaced_address(mut matches: &ArgMatches) -> Option<String> {
     while let Some((_, below)) = matches.subcommand() {
         matches = below;
     }
@@ -252,7 +257,7 @@ pub(super) fn misplaced_address(mut matches: &ArgMatches, is_old: bool) -> Optio
     // These arguments accept any text, so the parser itself would not reject an address.
     let mut names = ["prefix", "setting", "job_id"].into_iter().filter_map(|id| matches.try_get_raw(id).ok()??.next());
     let name = names.next()?.to_str()?;
-    (!is_old && is_plain_address(name)).then(|| {
+    is_plain_address(name).then(|| {
         format!(
             "{name} looks like an address; to query that node, write --to {name}. To use it as a name, also pass --to"
         )
@@ -286,23 +291,27 @@ mod tests {
             let error = parsed(&format!("node {command} 127.0.0.1:9102")).unwrap_err().to_string();
             assert!(error.contains("write --to 127.0.0.1:9102"), "{command}: {error}");
         }
-        for line in ["keys 127.0.0.1:9102", "value ls user:42", "value ls 127.0.0.1:9102 --to a:1"] {
+        for line in ["value ls user:42", "value ls 127.0.0.1:9102 --to a:1"] {
             parsed(&format!("node {line}")).unwrap_or_else(|error| panic!("{line}: {error}"));
         }
     }
 
     #[test]
     fn every_command_that_asks_a_node_takes_to_and_those_without_arguments_an_address() {
-        for command in ["jobs", "workers", "members", "leave", "recover", "lease ls", "loans", "status"] {
+        for command in ["job ls", "member ls", "member leave", "member recover", "lock ls", "loan ls", "status"] {
             for line in [format!("node {command} a:1"), format!("node {command} --to a:1")] {
                 parsed(&line).unwrap_or_else(|error| panic!("{line}: {error}"));
             }
             assert!(parsed(&format!("node {command} a:1 --to b:1")).is_err(), "{command}: two nodes");
             assert!(parsed(&format!("node {command} a")).unwrap_err().to_string().contains("has no port"));
         }
-        for line in
-            ["call --to a:1", "call --to a:1 x.y {}", "send --to a:1 LOAD", "why --to a:1 w", "get --to a:1 hold"]
-        {
+        for line in [
+            "call --to a:1",
+            "call --to a:1 x.y {}",
+            "tool send --to a:1 LOAD",
+            "why --to a:1 w",
+            "setting ls --to a:1 hold",
+        ] {
             parsed(&format!("node {line}")).unwrap_or_else(|error| panic!("{line}: {error}"));
         }
     }

@@ -28,6 +28,9 @@ enum OriginalKind {
     Secret,
 }
 
+/// P2P Core's name for the command `master`.
+const COORDINATOR: &str = "coordinator";
+
 /// The options and variables of the programs that mutirão is derived from. Each row has the name there, its kind, and
 /// our equivalent option. For a worker, `peer` stands for `master`.
 const NAMES: &[(&str, OriginalKind, &str)] = &[
@@ -65,14 +68,17 @@ fn variable_for(option: &str) -> String {
     format!("NODE_{}", option.to_uppercase().replace('-', "_"))
 }
 
-/// The long options, which the launcher must not pass to Node.js.
+/// The command and the long options, which the launcher must not pass to Node.js.
 #[cfg(test)]
-pub(super) fn long_options() -> impl Iterator<Item = &'static str> {
-    NAMES.iter().map(|row| row.0).filter(|name| name.starts_with("--"))
+pub(super) fn first_words() -> impl Iterator<Item = &'static str> {
+    NAMES.iter().map(|row| row.0).filter(|name| name.starts_with("--")).chain([COORDINATOR])
 }
 
-/// Replaces the original programs' options with ours, if these arguments start a master or a worker.
+/// Replaces the original programs' command and options with ours, if these arguments start a master or a worker.
 pub(super) fn rewrite(arguments: &mut [OsString]) {
+    if let Some(first) = arguments.first_mut().filter(|word| *word == COORDINATOR) {
+        *first = "master".into();
+    }
     let first = arguments.first().and_then(|word| word.to_str()).unwrap_or_default();
     let is_worker = first == "worker";
     // Don't rewrite a leading `-v`, which usually means `--version`.

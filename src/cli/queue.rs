@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use mutirao_batch::fields::parse_name;
 use mutirao_cli_support::CliResult;
 use mutirao_cli_support::option_types::whole_number;
@@ -24,19 +24,34 @@ use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::output::table::{TableColumns, grid};
 
-/// Options of `node queue`.
+/// Options of `node queue ls`.
 #[derive(Args, Debug)]
 pub(crate) struct QueueArgs {
     /// A queue, or a batch that was submitted without --queue [default: all that are in use]
     #[arg(value_parser = parse_name)]
     name: Option<ServiceName>,
 
+    #[command(flatten)]
+    request: RequestArgs,
+
+    #[command(flatten)]
+    scope: MasterScopeArgs,
+}
+
+/// Options of `node queue set`.
+#[derive(Args, Debug)]
+#[command(group = ArgGroup::new("change").args(["weight", "limit"]).multiple(true).required(true))]
+pub(crate) struct QueueSetArgs {
+    /// A queue, or a batch that was submitted without --queue
+    #[arg(value_parser = parse_name)]
+    name: ServiceName,
+
     /// The queue's share of the workers; relative to other queues with waiting jobs, initially 1
-    #[arg(long, value_name = "1-100", requires = "name", value_parser = whole_number::<u8>(1..=100))]
+    #[arg(long, value_name = "1-100", value_parser = whole_number::<u8>(1..=100))]
     weight: Option<u8>,
 
     /// Maximum running jobs per master; 0 pauses the queue, none removes the limit
-    #[arg(long, value_name = "COUNT", requires = "name", value_parser = parse_limit)]
+    #[arg(long, value_name = "COUNT", value_parser = parse_limit)]
     limit: Option<QueueLimitArg>,
 
     #[command(flatten)]
@@ -57,34 +72,47 @@ fn parse_limit(text: &str) -> Result<QueueLimitArg, &'static str> {
         .map_err(|_| "expected a number of jobs, or none")
 }
 
-/// Makes the changes, if any, and prints the queues.
-pub(crate) fn run(args: &QueueArgs) -> CliResult {
-    let to = &args.request.to;
-    let style = OutputStyle::for_stdout(args.request.json);
-    let is_set = args.weight.is_some() || args.limit.is_some();
-    if let Some(name) = args.name.as_ref().filter(|_| is_set) {
-        let mut client = Client::from_connection(to.open());
-        let key = format!("{SHARE_PREFIX}{name}");
-        let old = client.read(&key)?.and_then(|value| Share::parse(&value)).unwrap_or_default();
-        match (args.weight.unwrap_or(old.weight), args.limit.map_or(old.limit, |limit| limit.0.map(u64::from))) {
-            (1, None) => client.delete(&key),
-            (weight, None) => client.publish(&key, json!({"WEIGHT": weight}).to_string()),
-            (weight, Some(limit)) => client.publish(&key, json!({"WEIGHT": weight, "LIMIT": limit}).to_string()),
-        }?;
+/// Prints one queue, or all that are in use.
+pub(crate) fn list(QueueArgs { name, request, scope }: &QueueArgs) -> CliResult {
+    let (lines, queues) = gather_queues(&request.to, *scope, name.as_ref())?;
+    match name {
+        Some(name) if queues.is_empty() => Err(not_found(name).into()),
+        _ => Ok(print(name.as_ref(), (lines, queues), request.style())),
     }
-    let parts = args.scope.gather(to, |connection| fetch_queues(connection, args.name.as_ref()))?.report_unreachable();
-    let mut all = summed(to, &parts)?;
-    if let Some(name) = args.name.as_ref().filter(|_| all.is_empty() && !is_set && !args.scope.as_before) {
-        return Err(not_found(name).into());
-    }
-    all.retain(is_used);
-    let text = |queues: Vec<QueueView>| match &args.name {
+}
+
+/// Changes a queue, and prints it.
+pub(crate) fn set(QueueSetArgs { name, weight, limit, request, scope }: &QueueSetArgs) -> CliResult {
+    let mut client = Client::from_connection(request.to.open());
+    let key = format!("{SHARE_PREFIX}{name}");
+    let old = client.read(&key)?.and_then(|value| Share::parse(&value)).unwrap_or_default();
+    match (weight.unwrap_or(old.weight), limit.map_or(old.limit, |limit| limit.0.map(u64::from))) {
+        (1, None) => client.delete(&key),
+        (weight, None) => client.publish(&key, json!({"WEIGHT": weight}).to_string()),
+        (weight, Some(limit)) => client.publish(&key, json!({"WEIGHT": weight, "LIMIT": limit}).to_string()),
+    }?;
+    Ok(print(Some(name), gather_queues(&request.to, *scope, Some(name))?, request.style()))
+}
+
+fn gather_queues(
+    to: &ToArgs,
+    scope: MasterScopeArgs,
+    name: Option<&ServiceName>,
+) -> Result<WithLines<Vec<QueueView>>, AskError> {
+    let parts = scope.gather(to, |connection| fetch_queues(connection, name))?.report_unreachable();
+    Ok((lines(&parts), summed(to, &parts)?))
+}
+
+/// Prints the queues that are in use, and returns the exit code.
+fn print(name: Option<&ServiceName>, (lines, mut queues): WithLines<Vec<QueueView>>, style: OutputStyle) -> u8 {
+    queues.retain(is_used);
+    let text = |queues: Vec<QueueView>| match name {
         Some(name) if queues.is_empty() => {
             format!("{name} has no unfinished jobs, and the default settings (weight 1, no limit)")
         }
         _ => table(&queues, style),
     };
-    Ok(CommandOutput::answer(Ok((lines(&parts), all)), style, text).print())
+    CommandOutput::answer(Ok((lines, queues)), style, text).print()
 }
 
 /// The error message for a queue that no master knows.

@@ -7,8 +7,6 @@ use std::path::Path;
 use clap::{Arg, Command};
 use mutirao_cli_support::ProgramName;
 
-use super::old_spellings::SPELLINGS;
-
 /// The commands that do not query a cluster node, because they start one, work on files, or test other programs. Any
 /// command not listed here must follow the conventions for client commands.
 const NON_CLIENT_COMMANDS: &str = "up, down, invite, join, master, worker, demo, make, help, batch undo, job undo, trash, loan pause, loan resume, \
@@ -89,21 +87,17 @@ fn lines_of(dir: &Path, lines: &mut Vec<(String, String)>) {
 }
 
 #[test]
-fn no_message_names_an_old_spelling() {
+fn every_command_that_a_message_names_exists() {
     let tree = super::command(ProgramName::Node);
-    let is_gone = |old: &&str| !old.contains(' ') && tree.find_subcommand(old).is_none();
-    let gone: Vec<&str> = SPELLINGS.iter().map(|row| row.old).filter(is_gone).collect();
     let mut lines = Vec::new();
     for dir in ["src", "crates"] {
         lines_of(&Path::new(env!("CARGO_MANIFEST_DIR")).join(dir), &mut lines);
     }
-    // Exempt `guesses.rs`, whose tips have to name the old spelling that the user typed.
-    lines.retain(|(path, _)| !path.ends_with("guesses.rs"));
-    let names_one = |line: &str| {
+    let names_unknown = |line: &str| {
         let mut named =
-            line.split("`mutirao ").skip(1).filter_map(|rest| rest.split(|it: char| !it.is_alphabetic()).next());
-        named.any(|word| gone.contains(&word))
+            line.split("`mutirao ").skip(1).filter_map(|rest| rest.split(|it: char| !it.is_ascii_lowercase()).next());
+        named.any(|word| !word.is_empty() && tree.find_subcommand(word).is_none())
     };
-    lines.retain(|(_, line)| names_one(line));
+    lines.retain(|(_, line)| names_unknown(line));
     assert!(lines.is_empty(), "{lines:#?}");
 }

@@ -20,10 +20,6 @@ pub(crate) enum SettingsCommand {
         #[arg(value_name = "VALUE", allow_negative_numbers = true)]
         value: String,
 
-        /// Read a time without a unit as milliseconds, as the old spelling does
-        #[arg(long, hide = true)]
-        as_before: bool,
-
         #[command(flatten)]
         request: RequestArgs,
     },
@@ -46,20 +42,16 @@ pub(crate) enum SettingsCommand {
 /// Changes a setting for the whole group, or shows the shared settings.
 pub(crate) fn run(command: SettingsCommand) -> u8 {
     let (request, query) = match command {
-        SettingsCommand::Set { name, value: text, as_before, request } => {
-            let text = if as_before { text } else { in_seconds(&name, text) };
-            if let Some(hint) = hint(&name, &text) {
-                eprintln!("{hint}");
-            }
-            (request, SettingsQuery { value: Some(value(&name, &text)), name: Some(name), local: false })
-        }
+        SettingsCommand::Set { name, value: text, request } => (
+            request,
+            SettingsQuery { value: Some(value(&name, &in_seconds(&name, text))), name: Some(name), local: false },
+        ),
         SettingsCommand::Get { name, local, request } => (request, SettingsQuery { name, value: None, local }),
     };
     request.ask_group(Body::Settings(Box::new(query)), |answer| listing(&answer))
 }
 
-/// Parses a setting's value as a number with a unit, as JSON, or else as a string. Units are converted here because
-/// older nodes do not understand them.
+/// Parses a setting's value as a number with a unit, as JSON, or else as a string.
 fn value(name: &str, text: &str) -> Json {
     match (text, SettingName::parse(name).and_then(|name| name.with_unit(text))) {
         ("default", _) => Json::null(),
@@ -72,14 +64,6 @@ fn value(name: &str, text: &str) -> Json {
 fn in_seconds(name: &str, text: String) -> String {
     let is_time = SettingName::parse(name).is_some_and(|name| name.unit() == "ms");
     if is_time && text.trim().parse::<f64>().is_ok() { format!("{}s", text.trim()) } else { text }
-}
-
-/// Warns that a duration without a unit is read as milliseconds in the old spelling of this command, although it means
-/// seconds everywhere else.
-fn hint(name: &str, text: &str) -> Option<String> {
-    SettingName::parse(name).filter(|name| name.unit() == "ms")?;
-    let ms: u64 = text.parse().ok().filter(|ms| *ms > 0)?;
-    Some(format!("note: {ms} without a unit is {ms} ms; for {ms} seconds, write `set {name} {ms}s`"))
 }
 
 fn listing(answer: &SettingsAnswer) -> String {
@@ -113,19 +97,14 @@ mod tests {
     }
 
     #[test]
-    fn a_time_without_a_unit_is_in_milliseconds_and_gets_a_note() {
-        assert_eq!((value("hold", "1.5s").as_str(), value("hold", "2").as_str()), ("1500", "2"));
-        assert_eq!(hint("hold", "2").unwrap(), "note: 2 without a unit is 2 ms; for 2 seconds, write `set hold 2s`");
-        for (name, text) in [("hold", "2s"), ("hold", "0"), ("hold", "default"), ("capacity", "2"), ("other", "2")] {
-            assert_eq!(hint(name, text), None, "{name} {text}");
-        }
-    }
-
-    #[test]
-    fn a_bare_time_is_in_seconds_in_the_new_spelling() {
-        for (name, text, sent) in
-            [("hold", "2", "2000"), ("hold", "0.5", "500"), ("hold", "2ms", "2"), ("capacity", "2", "2")]
-        {
+    fn a_bare_time_is_in_seconds() {
+        for (name, text, sent) in [
+            ("hold", "2", "2000"),
+            ("hold", "0.5", "500"),
+            ("hold", "1.5s", "1500"),
+            ("hold", "2ms", "2"),
+            ("capacity", "2", "2"),
+        ] {
             assert_eq!(value(name, &in_seconds(name, text.to_owned())).as_str(), sent, "{name} {text}");
         }
     }

@@ -31,7 +31,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Options of `node status`.
 #[derive(Args, Debug)]
-#[command(mut_arg("patience", |arg| arg.long("wait").default_value("5")))]
+#[command(mut_arg("connection_timeout", |arg| arg.default_value("5")))]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     node: NodeArgs,
@@ -232,7 +232,7 @@ fn extra_text(hello: &HelloAnswer) -> String {
 }
 
 /// Formats the peer table, followed by the reason for each unavailable peer. `lines` are the pages of `NODES`.
-pub(crate) fn peers(nodes: &[NodeEntry], lines: &[String], viewport: Viewport) -> Vec<String> {
+fn peers(nodes: &[NodeEntry], lines: &[String], viewport: Viewport) -> Vec<String> {
     if nodes.is_empty() {
         return Vec::new();
     }

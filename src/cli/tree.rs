@@ -2,7 +2,7 @@
 //!
 //! The help, completions, man page, `docs/commands` and the launcher's word list are all generated from this
 //! declaration. A top-level command is either a frequently used verb or a noun, and nouns share the same subcommands:
-//! `ls`, `show`, `set`, `run`, `rm`. Former names are in [`super::old_spellings`].
+//! `ls`, `show`, `set`, `run`, `rm`.
 
 use std::path::PathBuf;
 
@@ -119,9 +119,7 @@ pub(super) enum QueueCommand {
     /// List the queues with their weights, limits and jobs
     Ls(queue::QueueArgs),
     /// Set the weight or the limit of a queue
-    #[command(group = clap::ArgGroup::new("change").args(["weight", "limit"]).multiple(true).required(true))]
-    #[command(mut_arg("name", |name| name.required(true).help("A queue, or a batch that was submitted without --queue")))]
-    Set(queue::QueueArgs),
+    Set(queue::QueueSetArgs),
 }
 
 #[derive(Debug, Subcommand)]
@@ -129,7 +127,7 @@ pub(super) enum LockCommand {
     /// List the locks with their holders
     Ls(lock::lease::LeaseListArgs),
     /// Run a command under a lock, on one machine of the cluster at a time
-    Run(lock::run::HolderArgs),
+    Run(lock::run::LockArgs),
 }
 
 #[derive(Debug, Subcommand)]
@@ -137,9 +135,7 @@ pub(super) enum ScheduleCommand {
     /// List the schedules with their next run, their last run and its result
     Ls(lock::lease::LeaseListArgs),
     /// Run a command on a schedule, on one of the machines where this is started
-    #[command(mut_group("schedule", |times| times.required(true)), mut_arg("wait", |wait| wait.hide(true)))]
-    #[command(after_long_help = lock::run::SCHEDULE_HELP)]
-    Run(lock::run::HolderArgs),
+    Run(lock::run::ScheduleArgs),
     /// Unblock a schedule after a wrong clock recorded a run in the future
     Reset(lock::lease::ResetArgs),
 }
@@ -154,12 +150,6 @@ pub(super) enum MemberCommand {
     Group(member::group::GroupCommand),
     /// Print the healthy addresses of a service or master, one per line
     Resolve(member::masters::ResolveArgs),
-    /// List the masters of the cluster, or those that offer a service
-    #[command(hide = true)]
-    Masters(member::masters::NodesArgs),
-    /// Show the workers of a master
-    #[command(hide = true)]
-    Workers(member::workers::WorkersArgs),
 }
 
 #[derive(Debug, Subcommand)]
@@ -308,12 +298,12 @@ impl RootCommand {
             RootCommand::Job(JobCommand::Undo(args)) => args.run(),
             RootCommand::Trash(command) => Ok(trash::run(&command)?),
             RootCommand::Batch(command) => batch::run(command),
-            RootCommand::Queue(QueueCommand::Ls(args) | QueueCommand::Set(args)) => queue::run(&args),
+            RootCommand::Queue(QueueCommand::Ls(args)) => queue::list(&args),
+            RootCommand::Queue(QueueCommand::Set(args)) => queue::set(&args),
             RootCommand::App(command) => app::run(command),
             RootCommand::Lock(LockCommand::Ls(args)) => Ok(lock::lease::list(&args, lock::lease::LeaseKind::Lock)),
-            RootCommand::Lock(LockCommand::Run(args)) | RootCommand::Schedule(ScheduleCommand::Run(args)) => {
-                lock::run::run(args)
-            }
+            RootCommand::Lock(LockCommand::Run(args)) => args.run(),
+            RootCommand::Schedule(ScheduleCommand::Run(args)) => args.run(),
             RootCommand::Schedule(ScheduleCommand::Ls(args)) => {
                 Ok(lock::lease::list(&args, lock::lease::LeaseKind::Schedule))
             }
@@ -324,8 +314,6 @@ impl RootCommand {
             RootCommand::Member(MemberCommand::Control(command)) => member::drain::run(command),
             RootCommand::Member(MemberCommand::Group(command)) => Ok(member::group::run(command)),
             RootCommand::Member(MemberCommand::Resolve(args)) => member::masters::resolve(&args),
-            RootCommand::Member(MemberCommand::Masters(args)) => Ok(member::masters::list(&args)),
-            RootCommand::Member(MemberCommand::Workers(args)) => Ok(member::workers::run(&args)),
             RootCommand::Loan(LoanCommand::Ls(args)) => loan::run(&args),
             RootCommand::Loan(LoanCommand::Pause(args)) => loan::pause::pause(&args),
             RootCommand::Loan(LoanCommand::Resume) => loan::pause::resume(),

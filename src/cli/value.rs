@@ -39,16 +39,12 @@ pub(crate) enum ValuesCommand {
         key: String,
 
         /// The text, @FILE, or @- for standard input; at most 1 MiB. Write @@ for a text that begins with @
-        #[arg(required_unless_present = "delete", allow_negative_numbers = true)]
-        value: Option<OsString>,
+        #[arg(allow_negative_numbers = true)]
+        value: OsString,
 
         /// Let the value expire after this time, such as 30, 10m or 7d [default: never]
         #[arg(long, value_name = "SECONDS", value_parser = parse_ttl)]
         ttl: Option<Duration>,
-
-        /// Delete the value
-        #[arg(long, conflicts_with_all = ["value", "ttl"])]
-        delete: bool,
 
         #[command(flatten)]
         common: ValueCommonArgs,
@@ -109,8 +105,8 @@ pub(crate) fn run(command: &ValuesCommand) -> CliResult {
     let style = OutputStyle::for_stdout(common.json);
     match command {
         Publish { key, value, ttl, .. } => {
-            let value = value.as_ref().map(load).transpose().map_err(CommandError::usage)?;
-            publish(client, key, value.as_deref(), *ttl, style)
+            let value = load(value).map_err(CommandError::usage)?;
+            publish(client, key, Some(&value), *ttl, style)
         }
         Rm { key, .. } => existing(client, key).and_then(|_| publish(client, key, None, None, style)),
         Read { key, .. } => read(client, key, style),

@@ -86,14 +86,13 @@ fn the_time_limit_of_a_running_job_can_be_extended_and_shortened() {
 }
 
 #[test]
-fn the_commands_take_several_names_and_without_one_show_the_batch_of_their_name() {
+fn the_commands_take_several_names() {
     let fixture = CliFixture::new(&[]);
-    assert_contains(&fixture.exits(1, "batch pause", "").1, "batch pause NAME");
+    assert_contains(&fixture.exits(2, "batch pause", "").1, "<NAME>");
     for name in ["pause", "set"] {
         fixture.exits(0, &format!("submit --file - --batch {name} -j 2"), r#"{"SERVICE":"absent"}"#);
-        assert_contains(&fixture.node(&format!("batch {name}")), "(1 waiting), at most 2 at a time");
+        assert_contains(&fixture.node(&format!("batch show {name}")), "(1 waiting), at most 2 at a time");
     }
-    fixture.exits(6, "batch pause --wait=0.01", "");
     let (done, failed) = fixture.exits(1, "batch pause set absent pause", "");
     assert_eq!(done, "set: paused\npause: paused\n");
     assert_contains(&failed, "no batch `absent`");

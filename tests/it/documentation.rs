@@ -88,7 +88,7 @@ fn exists(file: &str) -> bool {
 }
 
 /// Parses the options of each command from its page in docs/commands. A master's options are also listed under
-/// `mutirao`. A command's old spelling gets the options of the new one, plus their old names.
+/// `mutirao`.
 fn options() -> BTreeMap<String, BTreeSet<String>> {
     let mut options = BTreeMap::<String, BTreeSet<String>>::new();
     for page in pages_in(Path::new("docs/commands")) {
@@ -101,15 +101,6 @@ fn options() -> BTreeMap<String, BTreeSet<String>> {
         options.insert(command.to_owned(), words.filter(|word| word.starts_with('-')).map(str::to_owned).collect());
     }
     options.insert("mutirao".to_owned(), options["master"].clone());
-    let index = read(Path::new("docs/commands/README.md"));
-    for row in index.split_once("## Old spellings").unwrap().1.lines().filter_map(|line| line.strip_prefix("| `")) {
-        let quoted: Vec<&str> = row.split('`').step_by(2).collect();
-        let new = quoted[1].split(" --").next().unwrap_or_default();
-        let mut all = options.get(new).cloned().unwrap_or_default();
-        all.extend(quoted[2..].iter().map(|name| (*name).to_owned()));
-        all.extend(quoted[1].split(' ').filter(|word| word.starts_with("--")).map(str::to_owned));
-        options.entry(quoted[0].to_owned()).or_default().extend(all);
-    }
     // `up` also forwards master and worker options, which its help does not list.
     let passed_on = &options["mutirao"] | &options["worker"];
     options.entry("up".to_owned()).or_default().extend(passed_on);

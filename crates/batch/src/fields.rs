@@ -19,14 +19,6 @@ pub fn parse_name(text: &str) -> Result<ServiceName, InvalidInput> {
     ServiceName::new(text).ok_or_else(|| "expected 1 to 64 letters, digits, _ and -".into())
 }
 
-/// Parses the name of a new batch.
-pub fn parse_batch(text: &str) -> Result<ServiceName, InvalidInput> {
-    if ["ls", "retry", "cancel", "results"].contains(&text) {
-        return Err("this name is a command of `mutirao batch`; expected another name".into());
-    }
-    parse_name(text)
-}
-
 /// Parses `NAME=VALUE`, or `NAME` for the value that the variable has in this process.
 pub fn parse_env(text: &str) -> Result<(String, String), InvalidInput> {
     match text.split_once('=').unwrap_or((text, "")) {

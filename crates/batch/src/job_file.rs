@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tempfile::SpooledTempFile;
 
-use crate::fields::{describe_json_error, parse_batch, parse_checkpoint, parse_key, parse_memory, parse_name};
+use crate::fields::{describe_json_error, parse_checkpoint, parse_key, parse_memory, parse_name};
 
 /// The maximum size of one job in a file, including whitespace. A line may be longer only if it contains an array.
 const MAX_JOB_BYTES: usize = 1 << 20;
@@ -386,7 +386,7 @@ fn with_options(fields: &JobFields, mut job: SubmitWith) -> Result<SubmitWith, S
             OptionKind::Time(min, max, _, set) => set(&mut job, millis(min, max)?),
             OptionKind::Size(set) => set(&mut job, parse_memory(value.get().trim_matches('"')).map_err(invalid)?),
             OptionKind::Name(set) => set(&mut job, parse_name(&text()?).map_err(invalid)?),
-            OptionKind::Batch(set) => set(&mut job, parse_batch(&text()?).map_err(invalid)?),
+            OptionKind::Batch(set) => set(&mut job, parse_name(&text()?).map_err(invalid)?),
             OptionKind::Paths(set) => set(&mut job, parse_checkpoint(&text()?).map_err(invalid)?),
             OptionKind::List(example, set) => {
                 set(&mut job, read(key, value, &format!("a list such as [\"{example}\"]"))?).map_err(invalid)?;

@@ -25,7 +25,7 @@ pub(crate) struct CertArgs {
 
     /// Output directory. If it already contains a CA, that CA signs the new certificates
     #[arg(long, value_name = "DIR", default_value = "certs", value_parser = path::parser())]
-    dir: PathBuf,
+    output_dir: PathBuf,
 
     /// How many days new certificates are valid, 1 to 3650
     #[arg(long, value_name = "COUNT", default_value = "730", value_parser = whole_number::<u32>(1..=3650))]
@@ -59,7 +59,8 @@ pub(crate) fn run(args: &CertArgs) -> u8 {
 
 impl CertArgs {
     fn create(&self, out: &mut String) -> LabResult<()> {
-        fs::create_dir_all(&self.dir).map_err(|error| format!("cannot create {}: {error}", self.dir.display()))?;
+        fs::create_dir_all(&self.output_dir)
+            .map_err(|error| format!("cannot create {}: {error}", self.output_dir.display()))?;
         let mut wanted = Vec::new();
         for master in &self.masters {
             wanted.push((master.file(), master_alt_names(&master.0)));
@@ -67,19 +68,21 @@ impl CertArgs {
         // A worker only makes outgoing connections, so one certificate works on every machine. Its own port is for
         // local queries.
         wanted.extend([("worker".to_owned(), LOOPBACK.to_vec()), ("client".to_owned(), Vec::new())]);
-        let mut paths = wanted.iter().map(|(name, _)| certificates::files(&self.dir, name)).map(|[pem, _]| pem);
+        let mut paths = wanted.iter().map(|(name, _)| certificates::files(&self.output_dir, name)).map(|[pem, _]| pem);
         let signed = paths.find(|pem| pem.exists());
         let mut report = |name: &str, is_new: bool| {
-            let [certificate, key] = certificates::files(&self.dir, name);
+            let [certificate, key] = certificates::files(&self.output_dir, name);
             let verb = if is_new { "created" } else { "kept" };
             *out += &format!("{verb:7} {} and {}\n", certificate.display(), key.display());
         };
-        report("ca", certificates::ensure_ca(&self.dir, signed.as_deref())?);
-        let issuer = certificates::load_ca(&self.dir)?;
+        report("ca", certificates::ensure_ca(&self.output_dir, signed.as_deref())?);
+        let issuer = certificates::load_ca(&self.output_dir)?;
         for (name, hosts) in &wanted {
             report(
                 name,
-                certificates::ensure_certificate(&self.dir, name, |key| sign(&issuer, key, name, hosts, self.days))?,
+                certificates::ensure_certificate(&self.output_dir, name, |key| {
+                    sign(&issuer, key, name, hosts, self.days)
+                })?,
             );
         }
         *out += &self.usage();
@@ -87,7 +90,8 @@ impl CertArgs {
     }
 
     fn usage(&self) -> String {
-        let words = |name: &str| certificates::files(&self.dir, name).map(|path| shell_word(&path.to_string_lossy()));
+        let words =
+            |name: &str| certificates::files(&self.output_dir, name).map(|path| shell_word(&path.to_string_lossy()));
         let program = ProgramName::invocation();
         let [ca, ca_key] = words("ca");
         let line = |start: &str, name: &str| {

@@ -25,8 +25,8 @@ pub(super) type PreparedApp = (Declaration, Option<AppArchive>);
 pub(crate) struct AppSettingsArgs {
     /// Number of instances, 0 to 100 [default: 1]
     #[arg(long, value_name = "COUNT")]
-    #[serde(alias = "instances")]
-    copies: Option<u32>,
+    #[serde(alias = "copies")]
+    instances: Option<u32>,
 
     /// Health check on the port of each instance, such as http://:PORT/health, or none [default: none]
     #[arg(long, value_name = "URL")]
@@ -48,7 +48,7 @@ pub(crate) struct AppSettingsArgs {
     input: Option<Vec<PathBuf>>,
 
     /// Working directory on the workers [default: the directory with the inputs, or else the worker's own]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long = "workdir", value_name = "DIR")]
     dir: Option<String>,
 
     /// How long an instance may take to pass its first health check [default: 30]
@@ -150,7 +150,7 @@ impl AppSettingsArgs {
             paths.map(|paths| AppArchive::of(base, paths)).transpose().map_err(|error| format!("input: {error}"))?;
         let declaration = literal!(Declaration {
             name,
-            copies: self.copies,
+            copies: self.instances,
             command: Some(self.command).filter(|command| !command.is_empty()),
             dir: self.dir,
             health: self.health.as_deref().map(health_path).transpose()?,

@@ -1,55 +1,33 @@
 //! `node batch pause`, `resume` and `set`: control batches at their masters, without an administrator's token.
-//!
-//! Each of these words was once a valid batch name, so without a further name the command shows that batch.
-
-use std::sync::OnceLock;
 
 use clap::Args;
-use mutirao_batch::fields::parse_name;
 use mutirao_cli_support::option_types::{JobTimeout, whole_number};
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::batches::BatchSummary;
-use mutirao_os::PROGRAM;
 use mutirao_wire::batch_control::{ControlChange, Overrides, Throttle};
 use mutirao_wire::text::counted;
 use mutirao_wire::time::exact_duration_text;
-use mutirao_wire::{BatchName, MAX_JOB_TIME, MAX_PRIORITY};
+use mutirao_wire::{MAX_JOB_TIME, MAX_PRIORITY};
 use serde_json::json;
 
-use super::{BatchArgs, BatchNames, BatchWaitArgs, not_found, print_owner_notes};
+use super::{BatchArgs, BatchNames, not_found, print_owner_notes};
 use crate::cli::names::Access;
-use crate::cli::node_args::RequestArgs;
-use crate::cli::submit::work::WaitLimit;
-
-/// The batches to control.
-#[derive(Args, Debug)]
-pub(crate) struct ControlArgs {
-    /// The names of the batches; `last` is your latest one. In a lab, USER__NAME refers to another user's batch
-    #[arg(value_name = "NAME", value_parser = parse_name)]
-    names: Vec<BatchName>,
-    /// Wait for the batch that has this command's name.
-    #[arg(long, hide = true, value_name = "SECONDS", num_args = 0..=1, require_equals = true,
-          conflicts_with = "names", default_missing_value = WaitLimit::FOR_EVER)]
-    wait: Option<WaitLimit>,
-    #[command(flatten)]
-    request: RequestArgs,
-}
 
 /// Options of `node batch set`.
 #[derive(Args, Debug)]
 pub(crate) struct SetArgs {
     /// Run at most this many jobs of the batch at a time; 0 means no limit
-    #[arg(short, long, value_name = "COUNT", requires = "names")]
+    #[arg(short, long, value_name = "COUNT")]
     jobs: Option<u64>,
     /// New priority from 0 to 9, highest first; above 4, the batch goes before your other batches
-    #[arg(long, value_name = "0-9", requires = "names")]
+    #[arg(long, value_name = "0-9")]
     #[arg(value_parser = whole_number::<u32>(0..=MAX_PRIORITY.into()))]
     priority: Option<u32>,
     /// New time limit per attempt, or none; also for running jobs, counted from their start
-    #[arg(long, value_name = "SECONDS", requires = "names")]
+    #[arg(long, value_name = "SECONDS")]
     job_timeout: Option<JobTimeout>,
     #[command(flatten)]
-    batches: ControlArgs,
+    batches: BatchNames,
 }
 
 impl SetArgs {
@@ -60,29 +38,21 @@ impl SetArgs {
         }
         let overrides = Overrides { priority: self.priority, timeout };
         let change = ControlChange { is_paused: None, max_running: self.jobs, overrides };
-        if change == ControlChange::default() && !self.batches.names.is_empty() {
+        if change == ControlChange::default() {
             return Err(CommandError::usage("nothing to set; add --jobs, --priority or --job-timeout"));
         }
-        self.batches.run("set", change)
+        self.batches.control(change)
     }
 }
 
-impl ControlArgs {
+impl BatchNames {
     pub(super) fn set_paused(self, is_paused: bool) -> CliResult {
         let change = ControlChange { is_paused: Some(is_paused), ..ControlChange::default() };
-        self.run(if is_paused { "pause" } else { "resume" }, change)
+        self.control(change)
     }
 
-    fn run(self, command: &str, change: ControlChange) -> CliResult {
-        let ControlArgs { names, wait, request } = self;
-        if !names.is_empty() {
-            return BatchNames { name: names, request }.for_each(Access::Change, "show", |batch| batch.control(change));
-        }
-        let batch = BatchArgs { name: BatchName::new(command).expect("a name of letters"), request };
-        let wait = BatchWaitArgs { wait, started: OnceLock::new() };
-        wait.explain_interrupt(&batch.name)?;
-        let hint = format!("to control a batch, name it: {PROGRAM} batch {command} NAME");
-        batch.follow(&wait).map_err(|error| error.with_hint(hint))
+    fn control(self, change: ControlChange) -> CliResult {
+        self.for_each(Access::Change, "show", |batch| batch.control(change))
     }
 }
 

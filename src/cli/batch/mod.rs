@@ -55,15 +55,11 @@ use missing::BatchCompleteness;
 /// Options of `node batch show`.
 #[derive(Args, Debug)]
 pub(crate) struct ShowArgs {
-    /// Show the progress of these batches; `last` is your latest one [default: list all]
-    #[arg(value_parser = parse_name)]
-    name: Vec<ServiceName>,
+    #[command(flatten)]
+    batches: BatchNames,
 
     #[command(flatten)]
     wait: BatchWaitArgs,
-
-    #[command(flatten)]
-    request: RequestArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -93,9 +89,9 @@ pub(crate) enum BatchCommand {
     /// Cancel a batch's waiting and running jobs
     Cancel(BatchNames),
     /// Start no more jobs of these batches; running jobs finish
-    Pause(control::ControlArgs),
+    Pause(BatchNames),
     /// Let the jobs of paused batches start again
-    Resume(control::ControlArgs),
+    Resume(BatchNames),
     /// Change how many jobs of a batch run at a time, their priority or their time limit
     Set(control::SetArgs),
     /// Mark a batch as fully submitted
@@ -109,8 +105,8 @@ pub(crate) enum BatchCommand {
         #[command(flatten)]
         batch: BatchNames,
         /// Save each job's results in DIR/JOB_ID; the files are stdout, stderr, exit, status and command
-        #[arg(long, value_parser = crate::cli::path::parser())]
-        dir: Option<PathBuf>,
+        #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser())]
+        output_dir: Option<PathBuf>,
         /// Download the --output files of `mutirao each` here. In the directory where the run started, those that are
         /// not saved yet are downloaded anyway
         #[arg(long, conflicts_with = "table")]
@@ -120,7 +116,7 @@ pub(crate) enum BatchCommand {
         keep_order: bool,
         /// Print CSV with one row per job; lists its inputs, exit code, duration, worker, and its output or output
         /// fields
-        #[arg(long, conflicts_with_all = ["dir", "json"])]
+        #[arg(long, conflicts_with_all = ["output_dir", "json"])]
         table: bool,
         /// Start the CSV with a byte order mark; without it, Excel garbles accents
         #[arg(long, requires = "table")]
@@ -163,7 +159,7 @@ pub(crate) struct BatchArgs {
 pub(crate) struct BatchWaitArgs {
     /// Wait for all jobs to finish; with a value, at most this long. The exit code is 0 only if the batch is complete
     /// and every job succeeded
-    #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, requires = "name",
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true,
           default_missing_value = WaitLimit::FOR_EVER)]
     wait: Option<WaitLimit>,
 
@@ -187,13 +183,10 @@ impl BatchWaitArgs {
 /// Runs the command, and returns its exit code.
 pub(crate) fn run(command: BatchCommand) -> CliResult {
     match command {
-        BatchCommand::Show(args) if args.name.is_empty() => list(&args.request, None),
-        BatchCommand::Show(ShowArgs { name, wait, request }) => {
-            BatchNames { name, request }.for_each(Access::Read, "show", |batch| {
-                wait.explain_interrupt(&batch.name)?;
-                batch.follow(&wait)
-            })
-        }
+        BatchCommand::Show(ShowArgs { batches, wait }) => batches.for_each(Access::Read, "show", |batch| {
+            wait.explain_interrupt(&batch.name)?;
+            batch.follow(&wait)
+        }),
         BatchCommand::Ls { owner, request } => list(&request, owner.as_ref()),
         BatchCommand::Retry { batch, changes, wait, .. } => {
             // Retry all batches before waiting for the first.
@@ -241,7 +234,7 @@ pub(crate) fn run(command: BatchCommand) -> CliResult {
             let (jobs, gaps) = batch.all_jobs(until)?;
             Ok(gaps.report(batch.print_table(mutirao_batch::table::in_input_order(jobs), until, bom)?))
         }),
-        BatchCommand::Results { batch, dir, save, keep_order, wait, .. } => {
+        BatchCommand::Results { batch, output_dir: dir, save, keep_order, wait, .. } => {
             batch.for_each(Access::Read, "show", |batch| {
                 wait.explain_interrupt(&batch.name)?;
                 let root = InProject::of(LogSubject::Batch(batch.name.as_str()));

@@ -90,7 +90,7 @@ pub(crate) struct ClassCheckArgs {
     timeout: Duration,
     /// How long to wait for the program to start, connect, report or release a worker on its own
     #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = parse_timeout)]
-    wait: Duration,
+    within: Duration,
     /// Time limit for the whole check [default: 3m, or six times a longer --within or --timeout; none with --start]
     #[arg(long, value_name = "SECONDS", value_parser = parse_timeout)]
     time_limit: Option<Duration>,

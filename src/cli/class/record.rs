@@ -37,10 +37,10 @@ pub(crate) struct ListenArgs {
     #[arg(long)]
     insecure: bool,
     /// Record to this new file (NDJSON)
-    #[arg(long, value_name = "FILE", value_parser = path::parser())]
-    out: Option<PathBuf>,
+    #[arg(short, long, value_name = "FILE", value_parser = path::parser())]
+    output: Option<PathBuf>,
     /// Draw this recording instead of listening
-    #[arg(long, value_name = "FILE", value_parser = path::parser(), conflicts_with_all = ["to", "port", "host", "out"])]
+    #[arg(long, value_name = "FILE", value_parser = path::parser(), conflicts_with_all = ["to", "port", "host", "output"])]
     read: Option<PathBuf>,
     /// Format of the sequence diagram
     #[arg(long, value_name = "FORM", default_value = "text")]
@@ -110,7 +110,7 @@ fn record(args: &ListenArgs, to: Address) -> CliResult<Vec<TrafficRecord>> {
     }
     let stop = interrupts(false)?;
     let listener = bind(args.host, args.port)?;
-    let mut file = args.out.as_deref().map(create).transpose()?;
+    let mut file = args.output.as_deref().map(create).transpose()?;
     // The channel is unbuffered, so Ctrl-C cannot lose the record of a line that was already forwarded.
     let (sender, records) = crossbeam_channel::bounded(0);
     std::thread::spawn(move || recorder::serve(&listener, &to, sender));

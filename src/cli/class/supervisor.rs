@@ -40,7 +40,7 @@ pub(crate) struct SupervisorArgs {
 
     /// Append the reports to reports.jsonl and reports.csv in this directory
     #[arg(long, value_name = "DIR", value_parser = path::parser())]
-    out: Option<PathBuf>,
+    output_dir: Option<PathBuf>,
 
     /// Additional host name at which browsers may open the page; can be repeated
     #[arg(long, value_name = "NAME")]
@@ -66,7 +66,7 @@ pub(crate) fn run(args: SupervisorArgs) -> CliResult {
     let stop = interrupts(false).map_err(console_error)?;
     let listener = listen_as_server((host, args.port).into()).map_err(start_error)?;
     let unusable = |error| CommandError::usage(format!("cannot write to the directory for the reports: {error}"));
-    let files = args.out.as_deref().map(runtime::class::open_files).transpose().map_err(unusable)?;
+    let files = args.output_dir.as_deref().map(runtime::class::open_files).transpose().map_err(unusable)?;
     let address = listener.local_addr().to_string();
     // Use the debug level. Other levels suppress lines that differ only in a number, such as lines about two different
     // addresses.

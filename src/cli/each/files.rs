@@ -61,7 +61,7 @@ impl EachFileArgs {
     /// Resolves the file options. `args` is the full command line that they belong to.
     pub(super) fn paths(&self, args: &EachArgs, inputs: &EachInputs) -> Result<BatchPaths, String> {
         let job = &args.job;
-        let output_dir = args.results.as_deref();
+        let output_dir = args.output_dir.as_deref();
         let template = |path: &Path| inputs.path(path.as_os_str().as_encoded_bytes());
         let project = job.project.get();
         let fixed_start = |path: &PathBuf| {

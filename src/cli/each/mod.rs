@@ -51,13 +51,14 @@ use source::EachJobSource;
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 #[command(mut_arg("json", |arg| arg.help("Print a JSON line per job instead of its output")))]
+#[command(mut_arg("connection_timeout", crate::cli::node_args::as_patience))]
 pub(crate) struct EachArgs {
     #[command(flatten)]
     inputs: InputArgs,
 
     /// Save the outputs here instead of printing them; one subdirectory per job
-    #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser())]
-    results: Option<PathBuf>,
+    #[arg(long, alias = "results", value_name = "DIR", value_parser = crate::cli::path::parser())]
+    output_dir: Option<PathBuf>,
 
     /// Working directory on the worker; . is the worker's own [default: the current directory]
     #[arg(long, value_name = "DIR", conflicts_with_all = ["checkpoint", "setup_input"])]
@@ -69,7 +70,7 @@ pub(crate) struct EachArgs {
     shell: Option<Shell>,
 
     /// Submit the jobs, print the batch name and exit; `mutirao batch results` downloads the --output files later
-    #[arg(long, conflicts_with_all = ["results", "keep_order", "halt"])]
+    #[arg(long, conflicts_with_all = ["output_dir", "keep_order", "halt"])]
     detach: bool,
 
     /// Print the outputs in the order of the inputs
@@ -145,7 +146,7 @@ pub(crate) fn run(mut args: EachArgs) -> CliResult {
         args.job.target_dependency_master(&mut args.request.to)?;
     }
     args.job.find_project()?;
-    args.results = args.results.map(|dir| args.job.project.locate(&dir));
+    args.output_dir = args.output_dir.map(|dir| args.job.project.locate(&dir));
     args.job.complete(&mut args.files.input, &args.files.dataset).map_err(CommandError::usage)?;
     let (mut inputs, total, mut paths) = args.open().map_err(unsent)?;
     if args.dry_run && !args.job.update {

@@ -88,7 +88,7 @@ impl<'a> EachCollector<'a> {
             paths.saved.files.set_project();
         }
         paths.saved.files.start_run(batch, &plan.record.run, is_shared);
-        let dir = args.results.clone();
+        let dir = args.output_dir.clone();
         let expects_files = dir.is_some() || paths.edits.is_some();
         if expects_files {
             paths.saved.set_undone(&plan.record.run, false);
@@ -143,7 +143,7 @@ impl<'a> EachCollector<'a> {
         let is_finished = is_over && collector.delivery != Delivery::Failed;
         self.printer.report_saving();
         let is_complete = outcome.is_ok() && self.printer.collector.delivery == Delivery::Complete;
-        if let (Some(dir), true) = (&self.args.results, is_complete && is_finished && progress.counts.failed == 0) {
+        if let (Some(dir), true) = (&self.args.output_dir, is_complete && is_finished && progress.counts.failed == 0) {
             self.printer.collector.saver.saved.settle(dir, OutputKind::Folders);
         }
         let rerun = if self.args.job.update { Rerun::RepeatUpdate } else { Rerun::Retry };

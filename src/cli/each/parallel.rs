@@ -50,7 +50,7 @@ pub(super) struct ParallelArgs {
     no_run_if_empty: bool,
 
     /// Prefix each output line with the job's input and a tab
-    #[arg(long, conflicts_with_all = ["json", "results", "detach"])]
+    #[arg(long, conflicts_with_all = ["json", "output_dir", "detach"])]
     pub(super) tag: bool,
 
     /// The same as --jobs

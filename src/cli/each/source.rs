@@ -301,7 +301,7 @@ impl JobSource for EachJobSource<'_> {
     }
 
     fn on_removed(&mut self, jobs: &[JobId]) {
-        let Some(dir) = &self.template.args.results else { return };
+        let Some(dir) = &self.template.args.output_dir else { return };
         for job in jobs {
             // Ignore errors here. A folder that could not be removed is reported later, with the results.
             let _: io::Result<()> = self.template.paths.saved.remove_folder(&folder_of(dir, job));

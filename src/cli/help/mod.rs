@@ -15,9 +15,9 @@ use clap_complete::Shell;
 use mutirao_cli_support::{CliResult, CommandError, ProgramName};
 use mutirao_sorted::SliceOrder;
 
+use super::exit;
 use super::node::options::RunArgs;
 use super::output::command_output::print;
-use super::{exit, old_spellings};
 
 /// The layout of a command's help, with its first example before the options.
 const TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n{before-help}{all-args}{after-help}";
@@ -244,13 +244,11 @@ fn first_example(help: &str) -> Option<&str> {
 
 /// Renders the man page for a subcommand as roff, for use as in `node tool man | man -l -`.
 fn man_page(words: &[String], mut tree: Command) -> Result<Vec<u8>, String> {
-    let mut words: Vec<OsString> = words.iter().map(OsString::from).collect();
-    old_spellings::rewrite(&mut words, &tree);
     // Building also sets the git-style display names, such as `node-job-ls`.
     tree.build();
     let mut command = &tree;
-    for word in words.iter().map(|word| word.to_string_lossy()).take_while(|word| !word.starts_with("--")) {
-        command = command.find_subcommand(&*word).ok_or_else(|| {
+    for word in words {
+        command = command.find_subcommand(word).ok_or_else(|| {
             let known: Vec<&str> = visible_subcommands(command).into_iter().map(Command::get_name).collect();
             format!("no subcommand `{word}`; expected one of {}", known.join(", "))
         })?;

@@ -39,7 +39,7 @@ const COLUMNS: TableColumns = TableColumns {
 #[derive(Args, Debug)]
 pub(super) struct UsageArgs {
     /// Report jobs, slot hours, CPU hours and GPU hours per user, machine and neighbour
-    #[arg(long, conflicts_with_all = ["about", "service", "worker", "state", "kind", "limit"])]
+    #[arg(long, conflicts_with_all = ["about", "service", "worker", "status", "kind", "limit"])]
     pub(super) usage: bool,
 
     /// First day of the report, in UTC: 2027-03-15, 2027-03, or an age such as 7d [default: the last 30 days]

@@ -103,7 +103,7 @@ pub(crate) fn run(command: ChangeCommand) -> CliResult {
         ChangeCommand::Kick { changes, request, scope, .. } => {
             let changed =
                 if scope.local { retry_all_local(&mut request.to.open()) } else { retry_all(&request.to, &changes) };
-            Ok(changed.into_output(if scope.as_before { "kicked" } else { RETRIED }, request.style()).print())
+            Ok(changed.into_output(RETRIED, request.style()).print())
         }
     }
 }
@@ -349,8 +349,8 @@ mod tests {
         ];
         let mut script = ScriptedNode::new("a:1", acts);
         assert_eq!(
-            retry_all_local(&mut script).into_output("kicked", PLAIN),
-            CommandOutput::line("2 kicked", exit::OK)
+            retry_all_local(&mut script).into_output(RETRIED, PLAIN),
+            CommandOutput::line("2 queued again", exit::OK)
         );
         let sent = script.requests();
         assert!(matches!(&sent[0], Body::Jobs(query) if query.status == Some(JobStatus::Buried)));
@@ -361,8 +361,8 @@ mod tests {
     fn jobs_retried_before_an_error_are_reported() {
         let mut script =
             ScriptedNode::new("a:1", [page(&["a-1-1", "a-1-2"], false), done(), refused(ErrorCode::StoreFailed)]);
-        let shown = retry_all_local(&mut script).into_output("kicked", PLAIN);
-        assert_eq!((shown.out.as_str(), shown.code), ("1 kicked\n", exit::FAILURE));
+        let shown = retry_all_local(&mut script).into_output(RETRIED, PLAIN);
+        assert_eq!((shown.out.as_str(), shown.code), ("1 queued again\n", exit::FAILURE));
         assert!(shown.err.contains("STORE_FAILED"), "{}", shown.err);
     }
 }

@@ -31,16 +31,16 @@ const MAX_LISTED_INPUTS: usize = 20;
 #[group(multiple = false)]
 pub(super) struct InspectArgs {
     /// List the job's files; its working directory while it runs, its outputs afterwards; with --output-dir, save them
-    #[arg(long, conflicts_with_all = ["wait", "output", "save"])]
+    #[arg(long, conflicts_with_all = ["wait", "follow", "output"])]
     files: bool,
 
     /// Print one of the job's files, even while it runs; with --follow, as it grows; with --output-dir, save this file
     /// or directory
-    #[arg(long, value_name = "PATH", value_parser = crate::cli::path::parser(), conflicts_with_all = ["wait", "save", "json"])]
+    #[arg(long, value_name = "PATH", value_parser = crate::cli::path::parser(), conflicts_with_all = ["wait", "output", "json"])]
     file: Option<PathBuf>,
 
     /// Export the job to this new directory; writes its inputs and a script that runs its command, but executes nothing
-    #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser(), conflicts_with_all = ["wait", "output", "save", "save_dir"])]
+    #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser(), conflicts_with_all = ["wait", "follow", "output", "output_dir"])]
     reproduce: Option<PathBuf>,
 }
 

@@ -39,10 +39,6 @@ pub(crate) struct JobsArgs {
     #[command(flatten)]
     node: NodeArgs,
 
-    /// Also list the jobs, in the order in which they were accepted
-    #[arg(long)]
-    list: bool,
-
     /// List only jobs with these statuses; separate waiting, running, succeeded, failed or cancelled with commas
     #[arg(long, alias = "state", value_name = "STATUS", value_parser = parse_status)]
     status: Option<BTreeSet<JobStatus>>,
@@ -121,8 +117,8 @@ impl JobsArgs {
 pub(crate) fn run(args: &JobsArgs) -> u8 {
     let to = args.node.to();
     let style = OutputStyle::for_stdout(args.json);
-    if args.summary || (!args.list && args.status.is_none() && args.query() == RecordsQuery::default()) {
-        return args.scope.sections(&to, style, |connection| overview(connection, style, args.scope)).print();
+    if args.summary {
+        return args.scope.sections(&to, style, |connection| overview(connection, style)).print();
     }
     if style.terminal && !style.json && args.selects(JobStatus::Nok) && !args.selects(JobStatus::Buried) {
         eprintln!("note: `nok` omits some failures, such as timeouts; `--status failed` lists all failed jobs");
@@ -151,14 +147,12 @@ enum JobListError {
 
 fn list(args: &JobsArgs, to: &ToArgs, style: OutputStyle, out: &mut dyn Write) -> Result<(), JobListError> {
     let mut connection = if args.scope.local { to.open() } else { to.join()? };
-    if !args.scope.as_before {
-        check_names(args, to)?;
-    }
+    check_names(args, to)?;
     match connection.masters().has_multiple() && !args.scope.local {
         true => show_all(args, &connection, style, out)?,
         false => show(args, &mut connection, style, out)?,
     }
-    if args.scope.as_before { Ok(()) } else { show_guests(args, &mut connection, style, out) }
+    show_guests(args, &mut connection, style, out)
 }
 
 /// Lists the guest jobs from neighbours, if any. With `--json`, they form an extra page with an empty `JOBS` list.
@@ -314,13 +308,9 @@ fn merge_json(counts: &str, records: &str, more: bool) -> Option<String> {
 }
 
 /// The number of jobs by status, and the queues if any are in use.
-fn overview(
-    connection: &mut dyn RequestChannel,
-    style: OutputStyle,
-    scope: MasterScopeArgs,
-) -> Result<WithLines<String>, AskError> {
+fn overview(connection: &mut dyn RequestChannel, style: OutputStyle) -> Result<WithLines<String>, AskError> {
     let (lines, answer) = question(connection, Body::Jobs(Box::default()), Duration::ZERO)?;
-    let mut text = summary(&answer, if scope.as_before { "kick" } else { "job retry" }, style);
+    let mut text = summary(&answer, style);
     if style.json {
         return Ok((lines, text));
     }
@@ -335,9 +325,9 @@ fn overview(
     Ok((lines, text))
 }
 
-/// Formats the number of jobs by status. `retry` is the subcommand to suggest for retrying jobs.
-fn summary(answer: &JobsAnswer, retry: &str, style: OutputStyle) -> String {
-    let advice = format!("   {PROGRAM} {retry} --all queues them again");
+/// Formats the number of jobs by status.
+fn summary(answer: &JobsAnswer, style: OutputStyle) -> String {
+    let advice = format!("   {PROGRAM} job retry --all queues them again");
     let JobCounts { delayed, queued, running, ok, nok, cancelled, buried } = answer.counts;
     let open = delayed + queued + running;
     let oldest = answer.oldest.map(|age| format!("   oldest {}", age_text(age))).unwrap_or_default();
@@ -498,7 +488,7 @@ pub(crate) mod tests {
         let mut script = ScriptedNode::new("a:1", steps);
         let mut out = Vec::new();
         match words {
-            [] => out = overview(&mut script, PLAIN, MasterScopeArgs::default()).unwrap().1.into(),
+            [] => out = overview(&mut script, PLAIN).unwrap().1.into(),
             _ => show(&args, &mut script, PLAIN, &mut out).unwrap(),
         }
         let asked = script.requests().into_iter().filter_map(|body| match body {
@@ -574,9 +564,9 @@ pub(crate) mod tests {
     #[test]
     fn paging_stops_if_a_node_announces_more_but_does_not_advance() {
         let circle = (0..9).map(|_| reply(answer(&["a-1-1"], JobStatus::Ok, true)));
-        let (_, asked) = run(&["--list"], circle);
+        let (_, asked) = run(&["--local"], circle);
         assert_eq!(asked.len(), 2);
-        let (_, asked) = run(&["--list"], [reply(answer(&[], JobStatus::Ok, true))]);
+        let (_, asked) = run(&["--local"], [reply(answer(&[], JobStatus::Ok, true))]);
         assert_eq!(asked.len(), 1);
     }
 

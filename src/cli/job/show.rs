@@ -50,22 +50,18 @@ pub(crate) struct ResultArgs {
           default_missing_value = WaitLimit::FOR_EVER)]
     wait: Option<WaitLimit>,
 
-    /// Stream the job's output until it finishes; `job show` starts with the output so far
-    #[arg(long)]
-    output: bool,
-
-    /// Print only the output from now on, as the old spelling does
-    #[arg(long, hide = true)]
-    as_before: bool,
+    /// Stream the job's output until it finishes, starting with the output so far
+    #[arg(short, long)]
+    follow: bool,
 
     /// Download this output file; a job's only output can also be saved under a new name; - for standard output; can be
     /// repeated
-    #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser())]
-    save: Vec<PathBuf>,
+    #[arg(short, long, value_name = "FILE", value_parser = crate::cli::path::parser())]
+    output: Vec<PathBuf>,
 
     /// Download all output files to this directory; for an unfinished job, its latest checkpoint
     #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser())]
-    save_dir: Option<PathBuf>,
+    output_dir: Option<PathBuf>,
 
     #[command(flatten)]
     inspect: InspectArgs,
@@ -77,22 +73,19 @@ pub(crate) struct ResultArgs {
 
 /// Prints the result of each job, or its status.
 pub(crate) fn run(args: &ResultArgs) -> CliResult {
-    if args.as_before && args.output && args.wait.is_none() {
-        return Err(CommandError::usage("--output needs --wait"));
-    }
     let jobs = args.job.resolve(&args.to, Access::Read)?;
     let are_several = jobs.len() > 1;
-    if !args.save.is_empty() || args.save_dir.is_some() {
+    if !args.output.is_empty() || args.output_dir.is_some() {
         if are_several {
             return Err(CommandError::usage("these jobs' files could replace each other; save one job at a time"));
         }
         warn_on_interrupt("repeat this command".to_owned())?;
-    } else if args.wait.is_some() || args.output {
+    } else if args.wait.is_some() || args.follow {
         say_on_interrupt(format!("unfinished jobs keep running; `{PROGRAM} job cancel` stops them"))?;
     }
     let started = Instant::now();
     Ok(names::for_each(jobs, |work| {
-        let job = work.job(if args.output { "results" } else { "show" })?;
+        let job = work.job(if args.follow { "results" } else { "show" })?;
         if are_several
             && !args.json
             && let JobRef::Id(id) = &job
@@ -106,13 +99,13 @@ pub(crate) fn run(args: &ResultArgs) -> CliResult {
 /// Shows one job. The limit of `--wait` counts from `started`.
 fn show(args: &ResultArgs, job: &JobRef, started: Instant) -> u8 {
     if args.inspect.is_given() {
-        let dir = args.save_dir.as_deref();
+        let dir = args.output_dir.as_deref();
         let style = OutputStyle::for_stdout(args.json);
-        return args.inspect.run(args.to.open(), job, args.output, dir, style);
+        return args.inspect.run(args.to.open(), job, args.follow, dir, style);
     }
     let printed = Arc::new(Mutex::new(OutputWriter::new(Following::Late, io::stdout(), io::stderr())));
     let mut master = args.to.open();
-    if args.output && !args.as_before {
+    if args.follow {
         follow_reports(&mut master, job, &printed);
     }
     let outcome = fetch_job(args, job, started, &mut master, &mut |output| lock(&printed).write(output), &mut sleep);
@@ -127,7 +120,7 @@ fn show(args: &ResultArgs, job: &JobRef, started: Instant) -> u8 {
         && let Body::JobAnswer(answer) = &reply.message.body
         && let Some(record) = record_of(&mut master, &answer.job.job_id, short)
     {
-        let is_plain = !args.as_before && !args.output && args.save.is_empty() && args.save_dir.is_none();
+        let is_plain = !args.follow && args.output.is_empty() && args.output_dir.is_none();
         if is_plain && record.view.attempt > 0 {
             show_provenance(&master, &record);
         }
@@ -138,7 +131,7 @@ fn show(args: &ResultArgs, job: &JobRef, started: Instant) -> u8 {
         }
     }
     let saved = Default::default();
-    let saving = OutputSaver::new(&args.save, args.save_dir.as_deref(), &saved);
+    let saving = OutputSaver::new(&args.output, args.output_dir.as_deref(), &saved);
     let rest = |outcome, streamed| format_result(args, outcome, streamed);
     saving.finish(&master, outcome, args.json, printed.has_output(), rest).with_errors(errors).print()
 }
@@ -251,10 +244,10 @@ fn fetch_job(
     print: &mut dyn FnMut(&JobOutput),
     pause: &mut dyn FnMut(Duration),
 ) -> Result<NodeReply, AskError> {
-    let wait = args.wait.or(args.output.then_some(WaitLimit(None)));
+    let wait = args.wait.or(args.follow.then_some(WaitLimit(None)));
     let Some(wait) = wait else { return ask_about(connection, job, &status_query(job.clone(), None)) };
     let until = wait.0.map(|wait| started + wait);
-    let output = if args.output { Watch::Bytes } else { Watch::No };
+    let output = if args.follow { Watch::Bytes } else { Watch::No };
     let mut waiting = JobWaiter {
         until,
         output,
@@ -276,7 +269,7 @@ fn format_result(args: &ResultArgs, outcome: Result<NodeReply, AskError>, stream
         |is_command| command_output::job(&answer, &line, OutputStyle::for_stdout(args.json), is_command, streamed);
     let shown = show(runs_command(&answer.job));
     let has_output = answer.job.result.as_ref().is_some_and(|result| result.member("STDOUT").is_some());
-    if args.output && !args.as_before && has_output {
+    if args.follow && has_output {
         // The output has already been streamed, so don't print it again as JSON.
         return CommandOutput { code: shown.code, ..show(true) };
     }
@@ -344,8 +337,6 @@ mod tests {
         assert!(matches!(sent(&["3fa9c1d2-7-42"]), JobRef::Id(id) if id.as_str() == "3fa9c1d2-7-42"));
         assert!(matches!(sent(&["--key", "k 1"]), JobRef::Key(key) if key == "k 1"));
         assert!(parsed(&[]).is_err() && parsed(&["3fa9c1d2-7-42", "--key", "k"]).is_err() && parsed(&["a b"]).is_err());
-        let old = parsed(&["3fa9c1d2-7-42", "--output", "--as-before"]).unwrap();
-        assert_eq!(super::run(&old).unwrap_err().exit_code(), exit::USAGE, "output is of waiting");
     }
 
     #[test]
@@ -370,7 +361,7 @@ mod tests {
             ..job(JobStatus::Nok)
         };
         let steps = [answer(job(JobStatus::Running)), ScriptStep::Close, answer(ran)];
-        let (shown, sent) = run(&["3fa9c1d2-7-42", "--wait", "--output"], steps);
+        let (shown, sent) = run(&["3fa9c1d2-7-42", "--wait", "--follow"], steps);
         assert_eq!((shown.out.as_str(), shown.code, sent.len()), ("x", 4, 3));
     }
 }

@@ -3,7 +3,6 @@
 //! Options are checked before the invitation is redeemed. If anything fails later, the same command can be run again on
 //! this machine, because its key is derived from the invitation and a stored random seed.
 
-use std::ffi::OsString;
 use std::io;
 
 use clap::Args;
@@ -21,7 +20,6 @@ use mutirao_process::sandbox::SandboxSupport;
 use mutirao_supervisor::change::MachineChange;
 use mutirao_supervisor::clones;
 use mutirao_supervisor::machine::{MachineConfig, sandbox};
-use mutirao_wire::Address;
 
 use super::invite::{IPV6_HINT, grant_line};
 use super::up::{UpArgs, apply_options, commit};
@@ -30,25 +28,12 @@ use super::{WHEN_JOBS_LEAVE, refusal};
 /// Options of `node join`.
 #[derive(Args, Debug)]
 pub(crate) struct JoinArgs {
-    /// The invitation printed by `mutirao invite`; use - to read it from standard input. An address alone means `member
-    /// join`
+    /// The invitation printed by `mutirao invite`; use - to read it from standard input
     #[arg(value_name = "HOST:PORT/CODE")]
     invitation: String,
 
     #[command(flatten)]
     up: UpArgs,
-}
-
-/// Whether these `node join` arguments are the old spelling of `node member join`: they contain an address or an option
-/// of `node member join`, but no invitation.
-pub(crate) fn is_legacy_member_join(arguments: &[OsString]) -> bool {
-    let is_address = |word: &str| word.parse::<Address>().is_ok();
-    let is_invitation =
-        |word: &str| word == "-" || word.split_once('/').is_some_and(|(address, _)| is_address(address));
-    let words = || arguments.iter().filter_map(|word| word.to_str());
-    let options =
-        ["--to", "--patience", "--json", "--token-file", "--secret-file", "--tls-ca", "--tls-cert", "--tls-key"];
-    words().any(|word| is_address(word) || options.contains(&word)) && !words().any(is_invitation)
 }
 
 pub(crate) fn run(args: &JoinArgs) -> CliResult<String> {

@@ -9,7 +9,7 @@ use std::io::{self, Write};
 use std::thread;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use comfy_table::Color;
 use mutirao_cli_support::{CliResult, credentials};
 use mutirao_client::ask::{AskError, RequestChannel};
@@ -37,19 +37,15 @@ pub(crate) struct LoansArgs {
     node: NodeArgs,
 
     /// Keep printing loan and worker events until Ctrl-C
-    #[arg(long)]
+    #[arg(short, long)]
     follow: bool,
 
     /// Show the slot time each master lent and borrowed; totals persist across restarts
     #[arg(long, conflicts_with = "follow")]
     totals: bool,
 
-    /// Output format
-    #[arg(long, value_enum, value_name = "FORM", default_value = "text")]
-    output: LoanOutputFormat,
-
     /// Print JSON
-    #[arg(long, conflicts_with = "output")]
+    #[arg(long)]
     json: bool,
 
     #[command(flatten)]
@@ -72,8 +68,8 @@ With --json, answers are printed with the key MASTER, one line for each page.
 Events are printed as lines with the counts local, lent and borrowed, which are
 null if the master does not answer.";
 
-/// `--output` of `node loan ls`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+/// How `--follow` prints events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LoanOutputFormat {
     /// For people
     Text,
@@ -92,7 +88,7 @@ struct LoanWorkerCounts {
 /// Requests the loans and prints them.
 pub(crate) fn run(args: &LoansArgs) -> CliResult {
     let to = args.node.to();
-    let style = OutputStyle::for_stdout(args.json || args.output == LoanOutputFormat::Json);
+    let style = OutputStyle::for_stdout(args.json);
     if args.follow {
         return follow_all(&to, args.scope, if style.json { LoanOutputFormat::Json } else { LoanOutputFormat::Text });
     }
@@ -348,12 +344,9 @@ mod tests {
         let parsed =
             |words: &[&str]| LoansCommandLine::try_parse_from(["loans"].iter().chain(words)).map(|line| line.loans);
         let plain = parsed(&["b:9102"]).unwrap();
-        assert_eq!(
-            (plain.node.to().to.to_string().as_str(), plain.follow, plain.output),
-            ("b:9102", false, LoanOutputFormat::Text)
-        );
-        assert_eq!(parsed(&["--follow", "--output", "json", "b:1"]).unwrap().output, LoanOutputFormat::Json);
-        assert!(parsed(&["--output", "xml"]).is_err() && parsed(&["lab"]).is_err());
+        assert_eq!((plain.node.to().to.to_string().as_str(), plain.follow, plain.json), ("b:9102", false, false));
+        assert!(parsed(&["-f", "--json", "b:1"]).is_ok_and(|args| args.follow && args.json));
+        assert!(parsed(&["lab"]).is_err());
     }
 
     #[test]

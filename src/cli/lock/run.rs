@@ -14,12 +14,51 @@ use crate::cli::node_args::AddressList;
 /// Longest interval of a schedule.
 const MAX_INTERVAL: Duration = Duration::from_secs(366 * 86_400);
 
-/// Options of `node lock run` and `node schedule run`.
+/// Options of `node lock run`.
 #[derive(Args, Debug)]
-#[command(after_long_help = HELP)]
-#[command(group = ArgGroup::new("schedule").args(["every", "at", "cron"]).multiple(true))]
+#[command(after_long_help = LOCK_HELP)]
+pub(crate) struct LockArgs {
+    /// Give up with exit code 75 if the lock is not free within this time; 0 tries once [default: no limit]
+    #[arg(long, value_name = "SECONDS")]
+    within: Option<DurationArg>,
+
+    #[command(flatten)]
+    holder: HolderArgs,
+}
+
+/// Options of `node schedule run`.
+#[derive(Args, Debug)]
+#[command(after_long_help = SCHEDULE_HELP)]
+#[command(group = ArgGroup::new("schedule").args(["every", "at", "cron"]).multiple(true).required(true))]
 #[command(group = ArgGroup::new("calendar").args(["at", "cron"]).multiple(true).conflicts_with("every"))]
-pub(crate) struct HolderArgs {
+pub(crate) struct ScheduleArgs {
+    /// Run the command at this interval on one of the machines; whole seconds, from 1 s to a year
+    #[arg(long, value_name = "SECONDS", value_parser = parse_every)]
+    every: Option<DurationArg>,
+
+    /// Run the command each day at this time on one of the machines; repeat it for several times
+    #[arg(long, value_name = "HH:MM[:SS]", value_delimiter = ',')]
+    at: Vec<String>,
+
+    /// Run the command whenever this cron expression matches, such as '30 2 * * mon-fri' or @daily; may be repeated
+    #[arg(long, value_name = "EXPRESSION")]
+    cron: Vec<String>,
+
+    /// Time zone of --at and --cron, such as Europe/Berlin or UTC [default: that of this machine]
+    #[arg(long, value_name = "ZONE", requires = "calendar")]
+    zone: Option<String>,
+
+    /// How to treat runs that were not started in time; several missed runs count as one
+    #[arg(long, value_name = "WHAT", default_value = "run")]
+    missed: MissedRunPolicy,
+
+    #[command(flatten)]
+    holder: HolderArgs,
+}
+
+/// The options that locks and schedules share.
+#[derive(Args, Debug)]
+struct HolderArgs {
     /// Name of the lock or schedule, 1 to 64 bytes. Processes that use the same name run their commands one at a time
     #[arg(value_name = "NAME")]
     name: NameArg,
@@ -42,45 +81,17 @@ pub(crate) struct HolderArgs {
     #[arg(long, value_name = "SECONDS")]
     grace: Option<DurationArg>,
 
-    /// Give up with exit code 75 if the lock is not free within this time; 0 tries once [default: no limit]
-    #[arg(long, value_name = "SECONDS", conflicts_with_all = ["every", "at", "cron"])]
-    wait: Option<DurationArg>,
-
-    /// Run the command at this interval on one of the machines; whole seconds, from 1 s to a year
-    #[arg(long, value_name = "SECONDS", value_parser = parse_every)]
-    every: Option<DurationArg>,
-
-    /// Run the command each day at this time on one of the machines; repeat it for several times
-    #[arg(long, value_name = "HH:MM[:SS]", value_delimiter = ',')]
-    at: Vec<String>,
-
-    /// Run the command whenever this cron expression matches, such as '30 2 * * mon-fri' or @daily; may be repeated
-    #[arg(long, value_name = "EXPRESSION")]
-    cron: Vec<String>,
-
-    /// Time zone of --at and --cron, such as Europe/Berlin or UTC [default: that of this machine]
-    #[arg(long, value_name = "ZONE", requires = "calendar")]
-    zone: Option<String>,
-
-    /// How to treat runs that were not started in time; several missed runs count as one
-    #[arg(long, value_name = "WHAT", default_value = "run", requires = "schedule")]
-    missed: MissedRunPolicy,
-
     /// How long to wait for a connection
     #[arg(long, value_name = "SECONDS", default_value = "10")]
-    patience: DurationArg,
+    timeout: DurationArg,
 
     /// Write this program's own messages as lines of JSON; they go to standard error, since the command has standard
     /// output
     #[arg(long)]
     json: bool,
-
-    /// Begin the messages with the old spelling
-    #[arg(long, hide = true)]
-    as_before: bool,
 }
 
-const HELP: &str = "\
+const LOCK_HELP: &str = "\
 Examples:
   node lock run backup -- ./backup.sh          start this on several machines: one
                                                runs the command, the others wait
@@ -120,7 +131,7 @@ command changes, and reject tokens smaller than the largest one seen:
 With --within, the exit code is 75 if another process still holds the lock at
 the limit, and 1 if no master has answered. The first answer may always take 2 s.";
 
-pub(crate) const SCHEDULE_HELP: &str = "\
+const SCHEDULE_HELP: &str = "\
 Examples:
   node schedule run report --every 1h -- ./report.sh
   node schedule run backup --at 02:30 --zone Europe/Berlin -- ./backup.sh
@@ -152,27 +163,41 @@ fn parse_every(text: &str) -> Result<DurationArg, String> {
     if whole { Ok(duration) } else { Err(format!("{duration}: expected whole seconds, 1 s to a year")) }
 }
 
-/// Runs the command whenever this process holds the lease.
-pub(crate) fn run(args: HolderArgs) -> CliResult {
-    let subcommand = match args.every.is_some() || !args.at.is_empty() || !args.cron.is_empty() {
-        _ if args.as_before => "elect",
-        true => "schedule run",
-        false => "lock run",
-    };
-    mutirao_locks::run(&LockOptions {
-        subcommand,
-        json: args.json,
-        name: args.name.0,
-        command: args.command,
-        masters: args.to.into_iter().flat_map(|masters| masters.0).collect(),
-        ttl: args.ttl.0,
-        grace: args.grace.map(|grace| grace.0),
-        wait: args.wait.map(|wait| wait.0),
-        every: args.every.map(|every| every.0),
-        at: args.at,
-        cron: args.cron,
-        zone: args.zone,
-        missed: args.missed,
-        timeout: args.patience.0,
-    })
+impl LockArgs {
+    /// Runs the command when this process holds the lock.
+    pub(crate) fn run(self) -> CliResult {
+        let wait = self.within.map(|within| within.0);
+        mutirao_locks::run(&LockOptions { wait, ..self.holder.options("lock run") })
+    }
+}
+
+impl ScheduleArgs {
+    /// Runs the command whenever it is due and this process holds the schedule's lock.
+    pub(crate) fn run(self) -> CliResult {
+        let ScheduleArgs { every, at, cron, zone, missed, holder } = self;
+        let every = every.map(|every| every.0);
+        mutirao_locks::run(&LockOptions { every, at, cron, zone, missed, ..holder.options("schedule run") })
+    }
+}
+
+impl HolderArgs {
+    /// The options of a holder that has no schedule, and waits without a limit.
+    fn options(self, subcommand: &'static str) -> LockOptions {
+        LockOptions {
+            subcommand,
+            json: self.json,
+            name: self.name.0,
+            command: self.command,
+            masters: self.to.into_iter().flat_map(|masters| masters.0).collect(),
+            ttl: self.ttl.0,
+            grace: self.grace.map(|grace| grace.0),
+            wait: None,
+            every: None,
+            at: Vec::new(),
+            cron: Vec::new(),
+            zone: None,
+            missed: MissedRunPolicy::Run,
+            timeout: self.timeout.0,
+        }
+    }
 }

@@ -1,5 +1,5 @@
-//! `node member group`, `leave`, `rm`, `lead`, `join` and `recover`: show and change the members and the leader of a
-//! group.
+//! `node member leave`, `rm`, `lead`, `join` and `recover`: change the members and the leader of a group. Also
+//! describes a group for other commands.
 
 use clap::{Args, Subcommand};
 
@@ -12,9 +12,8 @@ use serde_json::json;
 use crate::cli::exit;
 use crate::cli::node_args::{NodeArgs, RequestArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
-use crate::cli::output::table::{self, TableColumns, name_and_id};
 
-/// Options of `node member group` and `node member leave`.
+/// Options of `node member leave` and `node member recover`.
 #[derive(Args, Debug)]
 pub(crate) struct NodeGroupArgs {
     #[command(flatten)]
@@ -34,9 +33,6 @@ impl NodeGroupArgs {
 /// The commands about the members of a group.
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
-    /// Show the leader and the members of a master's group
-    #[command(name = "group", hide = true)]
-    Members(NodeGroupArgs),
     /// Make a master leave its group
     Leave(NodeGroupArgs),
     /// Remove a master from its group
@@ -82,10 +78,9 @@ pub(crate) enum GroupCommand {
     },
 }
 
-/// Shows or changes the group. Without `--confirm`, `node member recover` only explains the consequences.
+/// Changes the group. Without `--confirm`, `node member recover` only explains the consequences.
 pub(crate) fn run(command: GroupCommand) -> u8 {
     let (request, action) = match command {
-        GroupCommand::Members(args) => return members(&args),
         GroupCommand::Leave(args) => (args.request(), MembersAction::Leave),
         GroupCommand::Remove { member, force, request } => {
             (request, MembersAction::Remove { server_id: member, force })
@@ -118,16 +113,6 @@ fn parse_group_id(text: &str) -> Result<GroupId, &'static str> {
     GroupId::new(text).ok_or("expected the id of a group, a uuid")
 }
 
-/// Shows the leader and the members of the group.
-fn members(args: &NodeGroupArgs) -> u8 {
-    let style = OutputStyle::for_stdout(args.json);
-    CommandOutput::answer(elect(&mut args.node.to().open()), style, |answer| {
-        let code = if answer.quorum { exit::OK } else { exit::FAILURE };
-        CommandOutput::line(listing(&answer, style), code)
-    })
-    .print()
-}
-
 /// Explains the consequences of a recovery and how to confirm it.
 fn recovery_warning(answer: &ElectAnswer, at: &Address) -> CommandOutput {
     let Some(group_id) = &answer.group_id else {
@@ -152,13 +137,6 @@ fn recovery_warning(answer: &ElectAnswer, at: &Address) -> CommandOutput {
     );
     CommandOutput::line(printable(&text), exit::FAILURE)
 }
-
-const MEMBERS: TableColumns = TableColumns {
-    titles: &["NO", "NAME/ID", "ADDRESS", "STATUS", "PART"],
-    numbers: &[0],
-    droppable: &[2],
-    coloured: Some((3, table::status_colour)),
-};
 
 /// One sentence about the leader of the group.
 pub(crate) fn leader_line(answer: &ElectAnswer) -> String {
@@ -196,34 +174,11 @@ pub(crate) fn roles(answer: &ElectAnswer) -> impl Iterator<Item = (&Member, &'st
     all.map(move |(member, votes)| (member, role(member, votes)))
 }
 
-/// Formats the group for display.
-fn listing(answer: &ElectAnswer, style: OutputStyle) -> String {
-    let mut lines = status_lines(answer);
-    let rows: Vec<[String; 5]> = roles(answer).map(|(member, role)| row(member, role)).collect();
-    if !rows.is_empty() {
-        lines.push(String::new());
-        lines.extend(table::grid(&MEMBERS, &rows, style.viewport()));
-    }
-    lines.join("\n")
-}
-
-fn row(member: &Member, role: &str) -> [String; 5] {
-    [
-        member.raft_id.to_string(),
-        name_and_id(Some(&member.name), Some(member.server_id.tag())),
-        member.address.to_string(),
-        member.status.as_str().to_owned(),
-        role.to_owned(),
-    ]
-}
-
 #[cfg(test)]
 mod tests {
     use mutirao_wire::{GroupRole, RaftId};
 
     use super::*;
-
-    const PLAIN: OutputStyle = OutputStyle { json: false, terminal: false, colour: false };
 
     fn member(nth: u64, status: Status) -> Member {
         Member {
@@ -254,15 +209,14 @@ mod tests {
     }
 
     #[test]
-    fn the_listing_says_who_leads_and_who_is_missing() {
-        let text = listing(&answer(Some(2), &[Status::Alive, Status::Alive, Status::Timeout]), PLAIN);
-        assert!(text.starts_with("group `default` 3fa9c1d2: m2 leads at term 3, 1 spare\n"), "{text}");
-        assert!(text.contains("leads") && text.contains("votes") && text.contains("learns"), "{text}");
-        assert!(!text.contains("failover"), "{text}");
+    fn the_status_says_who_leads_and_who_is_missing() {
+        let sound = answer(Some(2), &[Status::Alive, Status::Alive, Status::Timeout]);
+        assert_eq!(status_lines(&sound), ["group `default` 3fa9c1d2: m2 leads at term 3, 1 spare"]);
+        assert_eq!(Vec::from_iter(roles(&sound).map(|(_, role)| role)), ["votes", "leads", "votes", "learns"]);
         let young = ElectAnswer { spare: 0, ..answer(Some(1), &[Status::Alive]) };
-        assert!(listing(&young, PLAIN).contains("0 spare\nno failover yet: m9 cannot vote yet\n"));
-        let text = listing(&answer(None, &[Status::Alive, Status::Timeout, Status::Timeout]), PLAIN);
-        assert!(text.contains("no leader at term 3\n2 of 3 voters are missing\n"), "{text}");
+        assert_eq!(status_lines(&young)[1..], ["no failover yet: m9 cannot vote yet"]);
+        let lost = answer(None, &[Status::Alive, Status::Timeout, Status::Timeout]);
+        assert_eq!(status_lines(&lost), ["group `default` 3fa9c1d2: no leader at term 3", "2 of 3 voters are missing"]);
     }
 
     #[test]

@@ -51,7 +51,7 @@ pub(crate) struct MemberListArgs {
     service: Option<ServiceName>,
 
     /// Print status, location and name of each member, and a line for each change until Ctrl-C
-    #[arg(long, conflicts_with = "json")]
+    #[arg(short, long, conflicts_with = "json")]
     follow: bool,
 
     #[command(flatten)]

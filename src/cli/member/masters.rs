@@ -1,5 +1,5 @@
-//! `node member masters`, which lists a master and its peers, and `node member resolve`, which looks up the addresses
-//! of a service or master.
+//! `node member resolve`, which looks up the addresses of a service or master, and the list of masters that it shares
+//! with `node member ls`.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -11,38 +11,13 @@ use mutirao_cli_support::CliResult;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{WithLines, all_pages, question};
-use mutirao_os::PROGRAM;
 use mutirao_proxy::discovery::instances;
 use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Body, HelloAnswer, NodeEntry, NodesAnswer, NodesOffering, NodesQuery, ServiceName, Status};
 use serde_json::json;
 
-use crate::cli::node_args::{NodeArgs, RequestArgs};
-use crate::cli::output::command_output::{CommandOutput, OutputStyle, report_write_error};
-use crate::cli::submit::work::parse_service;
-use crate::cli::{exit, status};
-
-/// The polling interval of `--watch`. Events cannot be used, because they do not report changed services.
-const WATCH_INTERVAL: Duration = Duration::from_millis(250);
-
-#[derive(Args, Debug)]
-pub(crate) struct NodesArgs {
-    #[command(flatten)]
-    node: NodeArgs,
-
-    /// Only masters that offer this service, themselves or through their workers
-    #[arg(long, value_name = "NAME", value_parser = parse_service)]
-    service: Option<ServiceName>,
-
-    /// Print status, address and name of each node, and a line for each change until Ctrl-C
-    #[arg(long, conflicts_with = "json")]
-    watch: bool,
-
-    /// Print the raw NODES responses; they omit the queried node
-    #[arg(long)]
-    json: bool,
-}
+use crate::cli::node_args::RequestArgs;
 
 #[derive(Args, Debug)]
 pub(crate) struct ResolveArgs {
@@ -51,30 +26,6 @@ pub(crate) struct ResolveArgs {
 
     #[command(flatten)]
     request: RequestArgs,
-}
-
-pub(crate) fn list(args: &NodesArgs) -> u8 {
-    let mut node = args.node.to().open();
-    let style = OutputStyle::for_stdout(args.json);
-    let outcome = entries(&mut node, args.service.as_ref());
-    let lines = outcome.as_ref().map(|(lines, _)| lines.clone()).unwrap_or_default();
-    let table = |nodes: Vec<NodeEntry>| match status::peers(&nodes, &lines, style.viewport()).get(1..) {
-        Some(lines) => lines.join("\n"),
-        None => format!(
-            "no master offers this service; to search the registered web services too, use `{PROGRAM} member resolve`"
-        ),
-    };
-    match outcome {
-        Ok(_) if args.watch => {
-            let row = |it: NodeEntry| ((it.address, it.name.unwrap_or(it.key)), it.status.as_str());
-            let poll = || {
-                let (_, all) = entries(&mut node, args.service.as_ref()).inspect_err(|_| node.disconnect())?;
-                Ok(all.into_iter().map(row).collect())
-            };
-            report_write_error(&watch(WATCH_INTERVAL, poll), exit::OK)
-        }
-        outcome => CommandOutput::answer(outcome, style, table).print(),
-    }
 }
 
 pub(crate) fn resolve(ResolveArgs { name, request }: &ResolveArgs) -> CliResult {

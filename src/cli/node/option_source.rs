@@ -233,7 +233,7 @@ mod tests {
     fn a_time_after_wait_is_found_and_params_are_not() {
         let time = |line| time_after_wait(&words(line)).map(str::to_owned);
         assert_eq!(time("node submit a.run --wait 10").as_deref(), Some("10"));
-        assert_eq!(time("node result a-1-1 --wait 10s").as_deref(), Some("10s"));
+        assert_eq!(time("node job show a-1-1 --wait 10s").as_deref(), Some("10s"));
         for other in ["node submit --wait a.run 10", "node submit a --wait=10", "node submit shell -- x --wait 10"] {
             assert_eq!(time(other), None, "{other}");
         }

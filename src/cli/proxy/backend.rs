@@ -54,7 +54,7 @@ pub(crate) enum BackendCommand {
 
         /// Fail after waiting this long; the backend keeps draining [default: no limit]
         #[arg(long, value_name = "SECONDS")]
-        timeout: Option<DurationArg>,
+        within: Option<DurationArg>,
     },
     /// Remove a backend from all routes, without waiting for its requests
     #[command(name = "rm")]
@@ -69,7 +69,7 @@ pub(crate) struct ProxyClientArgs {
 
     /// How long to wait for a connection, and for each answer
     #[arg(long, value_name = "SECONDS", default_value = "10")]
-    patience: DurationArg,
+    timeout: DurationArg,
 
     /// Print the proxy's answer as JSON
     #[arg(long)]
@@ -87,7 +87,7 @@ pub(crate) struct BackendArgs {
 
 impl ProxyClientArgs {
     fn status(&self) -> BackendCommandResult<Value> {
-        let status: Value = credentials::connection(&self.to, self.patience.0).get("/proxy/status").map_err(explain)?;
+        let status: Value = credentials::connection(&self.to, self.timeout.0).get("/proxy/status").map_err(explain)?;
         if status["node_stats"].is_object() { Ok(status) } else { Err(format!("{} is not a proxy", self.to).into()) }
     }
 
@@ -99,7 +99,7 @@ impl ProxyClientArgs {
 impl BackendArgs {
     /// Sends a backend change to the proxy. Returns the backend's normalised URL and the full response.
     fn change(&self, mut request: Value) -> BackendCommandResult<(String, Value)> {
-        let ProxyClientArgs { to, patience: timeout, .. } = &self.proxy;
+        let ProxyClientArgs { to, timeout, .. } = &self.proxy;
         request["url"] = json!(self.url);
         let answer: Value =
             credentials::connection(to, timeout.0).post("/proxy/backends", &request).map_err(explain)?;
@@ -120,7 +120,7 @@ pub(crate) fn run(command: BackendCommand) -> CliResult {
     let outcome = match command {
         BackendCommand::Ls(proxy) => proxy.status().map(|status| proxy.output(&status, table(&status))),
         BackendCommand::Add { backend, weight, route } => add(&backend, weight, route.as_deref()),
-        BackendCommand::Drain { backend, timeout } => drain(&backend, timeout),
+        BackendCommand::Drain { backend, within } => drain(&backend, within),
         BackendCommand::Remove(backend) => remove(&backend),
     };
     Ok(CommandOutput::from(outcome?).print())

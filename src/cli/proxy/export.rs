@@ -35,15 +35,15 @@ pub(crate) struct ExportArgs {
     service: ServiceName,
 
     /// Replace this file atomically if it differs [default: standard output]
-    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    #[arg(short, long, value_name = "FILE", value_parser = path::parser())]
     output: Option<PathBuf>,
 
     /// Keep the file up to date until Ctrl-C
-    #[arg(long, requires = "output")]
-    watch: bool,
+    #[arg(short, long, requires = "output")]
+    follow: bool,
 
     /// How often --follow checks for changes and retries after a failure
-    #[arg(long, value_name = "SECONDS", default_value = "2", requires = "watch")]
+    #[arg(long, value_name = "SECONDS", default_value = "2", requires = "follow")]
     interval: DurationArg,
 
     /// Shell command to run after the file has changed, such as 'nginx -s reload'
@@ -80,7 +80,7 @@ pub(crate) fn run(args: &ExportArgs) -> CliResult {
                 .text_or_json(section.trim_end(), &json!({"BACKENDS": backends, "SECTION": section}))
                 .print()
         }),
-        Some(file) if args.watch => export.watch(file).map(|()| exit::OK),
+        Some(file) if args.follow => export.watch(file).map(|()| exit::OK),
         Some(file) => export.update(file).map(|()| exit::OK),
     };
     Ok(outcome?)

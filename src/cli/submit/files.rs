@@ -89,28 +89,28 @@ pub(crate) struct SubmitFileArgs {
     /// Send this file or directory with the job; - for standard input; can be repeated. The input runs/a.csv arrives in
     /// the job's directory as a.csv, or as runs/a.csv if the command names that path. A service gets the path in its
     /// request
-    #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with = "follow")]
+    #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with = "redirect")]
     pub(crate) input: Vec<PathBuf>,
 
     /// Large read-only file or directory. A relative path is transferred and cached once per worker. An absolute path
     /// is read in place, and only workers that see the same files get the job; can be repeated
-    #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), group = "sent", conflicts_with = "follow")]
+    #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), group = "sent", conflicts_with = "redirect")]
     pub(crate) dataset: Vec<PathBuf>,
 
     #[command(flatten)]
     pub(crate) exclude: ExcludeArgs,
 
     /// Read PARAMS from this file; it may exceed 60 KiB
-    #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["params", "command", "file", "follow"])]
+    #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["params", "command", "file", "redirect"])]
     params_file: Option<PathBuf>,
 
     /// Wait, then download this output file or directory; a job's only output can also be saved under a new name; - for
     /// standard output; can be repeated
-    #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["file", "follow"])]
+    #[arg(short, long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["file", "redirect"])]
     pub(super) output: Vec<PathBuf>,
 
     /// Wait, then download all outputs to this directory
-    #[arg(long, value_name = "DIR", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["file", "follow"])]
+    #[arg(long, value_name = "DIR", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["file", "redirect"])]
     pub(super) output_dir: Option<PathBuf>,
 }
 

@@ -55,6 +55,7 @@ use work::{ServiceMethod, WaitLimit, parse_json};
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 #[command(group = clap::ArgGroup::new("repeatable").args(["file", "update", "setup"]).multiple(true))]
+#[command(mut_arg("connection_timeout", crate::cli::node_args::as_patience))]
 pub(crate) struct SubmitArgs {
     /// Service and method to run; the method defaults to `run`. Omit it to run a command after --
     #[arg(value_name = "SERVICE.METHOD", required_unless_present_any = ["file", "command"])]
@@ -81,7 +82,7 @@ pub(crate) struct SubmitArgs {
     pub(crate) to: ToArgs,
 
     #[arg(help = table_args::job_file_help())]
-    #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser(), conflicts_with_all = ["target", "command", "key", "follow"])]
+    #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser(), conflicts_with_all = ["target", "command", "key", "redirect"])]
     pub(crate) file: Option<PathBuf>,
 
     /// Resubmit every job in the file; includes those that an interrupted run already submitted or that --update would
@@ -114,7 +115,7 @@ pub(crate) struct SubmitArgs {
     pub(crate) wait: Option<WaitLimit>,
 
     /// Cancel the job if the wait is interrupted, for example by Ctrl-C
-    #[arg(long, requires = "wait", conflicts_with_all = ["file", "follow"])]
+    #[arg(long, requires = "wait", conflicts_with_all = ["file", "redirect"])]
     cancel_on_interrupt: bool,
 
     /// The command is a line of a recipe of `mutirao make`.
@@ -123,7 +124,7 @@ pub(crate) struct SubmitArgs {
 
     /// Follow a redirect from an overloaded master
     #[arg(long, conflicts_with = "environment")]
-    pub(crate) follow: bool,
+    pub(crate) redirect: bool,
 
     /// Print the raw JSON responses
     #[arg(long)]
@@ -466,7 +467,7 @@ impl SubmitArgs {
             params,
             // The key makes it safe to submit the job again after a lost connection.
             key: Some(self.key.clone().unwrap_or_else(new_key)),
-            follow: self.follow,
+            follow: self.redirect,
             ..self.job.defaults(target)
         };
         // Apply `--env` and `--setup` now, because they affect which input files are collected. The other options
@@ -645,7 +646,7 @@ mod tests {
             "5",
             "--key",
             "k",
-            "--follow",
+            "--redirect",
             "a.b",
             "[1]",
         ];
@@ -683,7 +684,7 @@ mod tests {
             (&["--to", "91010", "a"], "port"),
             (&[], "SERVICE.METHOD"),
             (&["--file", "f", "a"], "cannot be used with"),
-            (&["--file", "f", "--follow"], "cannot be used with"),
+            (&["--file", "f", "--redirect"], "cannot be used with"),
             (&["--skip-bad", "a"], "cannot be used with"),
         ] {
             let error = parsed(words).unwrap_err().to_string();
@@ -736,7 +737,7 @@ mod tests {
 
     #[test]
     fn an_overloaded_master_redirects_a_client_that_allows_it() {
-        let (shown, sent) = run(&["--follow", "a"], [redirect("b:1", 1), answer(JobStatus::Queued, None)]);
+        let (shown, sent) = run(&["--redirect", "a"], [redirect("b:1", 1), answer(JobStatus::Queued, None)]);
         assert_eq!(shown.code, exit::OK);
         assert_eq!(sent.iter().map(|submit| submit.hops).collect::<Vec<_>>(), [0, 1]);
     }

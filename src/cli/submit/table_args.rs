@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
-use mutirao_batch::fields::{parse_batch, parse_checkpoint, parse_memory, parse_name};
+use mutirao_batch::fields::{parse_checkpoint, parse_memory, parse_name};
 use mutirao_cli_support::option_types::{DurationArg, JobTimeout, whole_number};
 use mutirao_wire::option_table::{JOB_OPTIONS, JobOption, OptionKind};
 use mutirao_wire::{InvalidInput, JobOptions, Json, MAX_JOB_TIME, RetryOptions, ServiceName, Submit, SubmitWith};
@@ -65,8 +65,8 @@ impl<const IS_RETRY: bool> Args for TableArgs<IS_RETRY> {
         let first = command.get_arguments().find(|arg| arg.get_id() == "update").map_or(0, Arg::get_display_order);
         let listed = || HELP_ORDER.split(' ');
         let others = JOB_OPTIONS.iter().map(|option| option.flag).filter(|flag| listed().all(|id| id != *flag));
-        // These commands declare the old spelling `--timeout`, which `old_spellings` then renames.
-        let command = command.args(JOB_OPTIONS.iter().map(argument)).mut_arg("job-timeout", |arg| arg.long("timeout"));
+        // `--timeout` is GNU parallel's name.
+        let command = command.args(JOB_OPTIONS.iter().map(argument)).mut_arg("job-timeout", |arg| arg.alias("timeout"));
         // `mut_arg` also moves the option to the end of the list, which is the order of the reference page.
         let places = listed().chain(others).zip(first..);
         places.fold(command, |command, (id, place)| command.mut_arg(id, |arg| arg.display_order(place)))
@@ -90,7 +90,7 @@ fn argument(option: &JobOption) -> Arg {
         }),
         OptionKind::Size(_) => arg.value_parser(parse_memory),
         OptionKind::Name(_) => arg.value_parser(parse_name),
-        OptionKind::Batch(_) => arg.value_parser(parse_batch),
+        OptionKind::Batch(_) => arg.value_parser(parse_name),
         OptionKind::List(..) => arg.action(ArgAction::Append).value_delimiter(','),
         OptionKind::Paths(_) => arg.action(ArgAction::Append).value_parser(parse_path_template),
         OptionKind::Dependency => arg.action(ArgAction::Append).value_parser(parse_dependency).group("predecessors"),

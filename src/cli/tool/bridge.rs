@@ -9,7 +9,7 @@ use std::thread;
 
 use clap::Args;
 use crossbeam_channel::bounded;
-use mutirao_batch::fields::parse_batch;
+use mutirao_batch::fields::parse_name;
 use mutirao_cli_support::CliResult;
 use mutirao_client::connection::ConnectionError;
 use mutirao_client::engine::relay::JobRelay;
@@ -29,7 +29,7 @@ const MAX_UNREAD: usize = 1024;
 #[command(mut_arg("json", |arg| arg.help("Has no effect, because all lines are JSON")))]
 pub(crate) struct BridgeArgs {
     /// Keep this batch open for new jobs until standard input closes
-    #[arg(long, value_name = "NAME", value_parser = parse_batch)]
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
     batch: Option<BatchName>,
 
     /// When standard input ends, let unfinished jobs continue instead of cancelling them

@@ -15,7 +15,7 @@ use crate::cli::output::pretty::pretty;
 
 /// Options of `node tool send`.
 #[derive(Args, Debug)]
-#[command(mut_arg("patience", |arg| arg.long("wait").default_value("5")))]
+#[command(mut_arg("connection_timeout", |arg| arg.default_value("5")))]
 pub(crate) struct SendArgs {
     /// Lines to send, each a JSON object or a task name such as LOAD; read from standard input if there are none. The
     /// first argument may be HOST:PORT, the same as --to
@@ -26,7 +26,7 @@ pub(crate) struct SendArgs {
     to: ToArgs,
 
     /// Keep printing lines until the peer closes the connection (for EVENTS)
-    #[arg(long)]
+    #[arg(short, long)]
     follow: bool,
 
     /// Print answers unchanged, even on a terminal

@@ -1,4 +1,4 @@
-//! Tests that commands cover the whole cluster from any master, while their old spellings cover only one master.
+//! Tests that commands cover the whole cluster from any master, and only that master with `--local`.
 
 use serde_json::{Value, json};
 
@@ -39,13 +39,15 @@ fn jobs_and_queues_of_another_master_are_listed_and_retried() {
     let job = submitted["JOB_ID"].as_str().unwrap();
     let listed = here.ok("job ls --batch far");
     assert!(listed.contains(job) && listed.contains("MASTER") && listed.contains("m1"), "{listed}");
-    assert!(!here.ok("jobs --list").contains(job) && !here.ok("job ls --local").contains(job));
+    assert!(!here.ok("job ls --local").contains(job));
     assert_eq!(parsed(&here.ok("job ls --json"))[1]["JOBS"][0]["JOB_ID"], job);
     here.ok("submit absent --queue far");
     assert!(here.ok("queue ls far").split_whitespace().collect::<Vec<_>>().ends_with(&["far", "1", "-", "2", "0"]));
-    assert!(here.ok("queue far").split_whitespace().collect::<Vec<_>>().ends_with(&["far", "1", "-", "1", "0"]));
+    assert!(
+        here.ok("queue ls far --local").split_whitespace().collect::<Vec<_>>().ends_with(&["far", "1", "-", "1", "0"])
+    );
     here.ok(&format!("job bury {job}"));
-    assert_eq!(here.ok("kick --all"), "0 kicked\n");
+    assert_eq!(here.ok("job retry --all --local"), "0 queued again\n");
     assert_eq!(parsed(&here.ok("job retry --all --json")), [json!({"CHANGED": 1})]);
     assert_eq!(parsed(&here.ok("batch cancel far --json")), [json!({"CHANGED": 1})]);
 
@@ -68,7 +70,7 @@ fn a_worker_of_another_master_is_listed_explained_and_drained() {
     assert_eq!(names, ["m0", "m1", "far"]);
     assert_eq!(members[2]["FARM"], "m1");
     assert!(here.ok("why far").starts_with("worker: "));
-    assert!(exits(1, &mut here.command("drain far")).1.contains("`mutirao member ls` lists them"));
+    assert!(exits(1, &mut here.command("member drain far --local")).1.contains("`mutirao member ls` lists them"));
     assert!(here.ok("member drain far --wait").contains("can be switched off"));
     assert!(here.ok("member ls").contains("DRAINING"));
     assert!(here.ok("member resume far").contains("is resumed"));
@@ -93,17 +95,13 @@ fn an_unknown_name_has_one_exit_code_and_no_advice_to_try_again() {
             .any(|word| word.len() > 3 && word != "ALIVE" && word.bytes().all(|it| it.is_ascii_uppercase()));
         assert!(output.contains("nothing") && !output.contains("again") && !has_task, "{line}: {output}");
     }
-    for line in ["queue nothing", "jobs --batch nothing", "publish --delete nothing"] {
-        master.node.ok(line);
-    }
 }
 
 #[test]
-fn a_bare_time_is_in_seconds_except_in_the_old_spelling() {
+fn a_bare_time_is_in_seconds() {
     let master = TestMaster::start(&[]);
     wait_until("a leader", || master.ask(&json!({"TASK": "ELECT"}))["QUORUM"] == true);
     assert_eq!(master.node.ok("setting set hold 2"), "hold  2000 ms (2 s)\n");
-    assert_eq!(master.node.ok("set hold 2"), "hold  2 ms\n");
 }
 
 #[cfg(unix)]
@@ -128,7 +126,7 @@ fn commands_find_their_node_by_the_variable_and_print_json() {
     assert_eq!(run("each --json --batch b --workdir . echo ::: hi")[0]["RESULT"]["STDOUT"], "hi\n");
     assert_eq!(run("batch results b --json")[0]["STATUS"], "OK");
     assert_eq!(run("app run nap --json -- sleep 600")[0]["STATE"], "ready");
-    for line in ["lock ls --json", "lease ls --json"] {
+    for line in ["lock ls --json", "lock ls --all --json"] {
         assert_eq!(run(line)[0]["LEASES"], json!([]), "the lease of an instance is no lock");
     }
     assert_eq!(run("app rm nap --json")[0]["STATE"], "removed");

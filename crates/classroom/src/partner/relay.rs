@@ -73,7 +73,8 @@ impl ChildNodes {
                 io::Error::other("the practice master did not start: its process ended before it opened a port")
             })?;
             if options.tasks > 0 {
-                let log = self.spawn(&format!("generate 127.0.0.1:{port} --every 0 --tasks {}", options.tasks))?;
+                let log =
+                    self.spawn(&format!("class generate 127.0.0.1:{port} --every 0 --tasks {}", options.tasks))?;
                 thread::spawn(|| log.count());
             }
             serve(listener, move |outside| relay.forward(&TcpStream::connect((Ipv4Addr::LOCALHOST, port))?, outside));

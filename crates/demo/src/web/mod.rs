@@ -113,7 +113,7 @@ impl WebOptions {
         let mut command = if self.command.is_some() { Command::new(shell) } else { Command::new(program()?) };
         match &self.command {
             Some(line) => command.args([option, line]),
-            None => command.arg("webserver"),
+            None => command.args(["tool", "webserver"]),
         };
         command.env("PORT", port.to_string()).env("SERVER_ID", &name).env("CLUSTER_MODE", "true");
         command.env("CLUSTER_NODES", serde_json::Value::from_iter(self.ports().map(url)).to_string());

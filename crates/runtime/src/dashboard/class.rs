@@ -228,7 +228,7 @@ impl ClassConnection<'_> {
         board.class.receive(self.ip, json, now.since(Time::ZERO).as_secs())?;
         for (mut file, line) in board.files.iter().flatten().zip(lines.iter().flatten()) {
             file.write_all(line.as_bytes()).unwrap_or_else(|error| {
-                log::error!("a received report could not be written to the files of --out: {error}")
+                log::error!("a received report could not be written to the files of --output-dir: {error}")
             });
         }
         self.deadline = now + LINE_DEADLINE;
