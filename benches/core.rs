@@ -185,6 +185,7 @@ impl CoreBench {
                     result: Json::new(PAYLOAD),
                     detail: None,
                     retry: true,
+                    cause: None,
                 };
                 let message = Message::plain(Body::WorkerStatus(Box::new(status)));
                 inputs.push(Input::Message { link: WORKER, message });

@@ -62,7 +62,8 @@ fn run(options: &BenchOptions, _: &mut Targets) -> Result<Value, BenchError> {
     let prepared = Prepared::new(&server_id);
     let presence = presence(&server_id)?;
     let load_answer = Body::LoadAnswer(Box::new(load_answer(&server_id)));
-    let alive = Body::HeartbeatAnswer(HeartbeatAnswer { server_id, presence: Some(Box::new(presence.clone())) });
+    let alive =
+        Body::HeartbeatAnswer(HeartbeatAnswer { server_id, presence: Some(Box::new(presence.clone())), details: None });
 
     let mut native = Vec::new();
     let heartbeat = Heartbeat { sender: None, presence: Some(Box::new(presence)), listens: None };
@@ -247,5 +248,5 @@ fn job_answer(attempt: &Attempt) -> JobAnswer {
         result: Some(Json::string("0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef")),
         reason: None,
     };
-    JobAnswer { task: JobTask::Submit, duplicate: false, job }
+    JobAnswer { task: JobTask::Submit, duplicate: false, job, codes: Default::default() }
 }

@@ -66,7 +66,9 @@ fn body(program: &mut FuzzProgram<'_>) -> Body {
     let m = program.byte();
     match program.byte() % 12 {
         0 | 1 => Body::Heartbeat(Heartbeat { sender: Some(server_id(n)), presence: presence(n, m), listens: None }),
-        2..=4 => Body::HeartbeatAnswer(HeartbeatAnswer { server_id: server_id(n), presence: presence(n, m) }),
+        2..=4 => {
+            Body::HeartbeatAnswer(HeartbeatAnswer { server_id: server_id(n), presence: presence(n, m), details: None })
+        }
         5 => Body::Hello,
         6 => Body::Nodes(Box::new(NodesQuery {
             server_id: m.is_multiple_of(2).then(|| server_id(n)),
@@ -120,8 +122,12 @@ fn play(bytes: &[u8]) -> Vec<Output> {
                 None => Input::Tick,
             },
             5 => match connecting.pop_front() {
-                Some(link) => Input::LinkRefused { link, reason: "refused".to_owned() },
-                None => Input::LinkRefused { link: program.link(&opened), reason: "never asked".to_owned() },
+                Some(link) => Input::LinkRefused { link, reason: "refused".to_owned(), is_port_closed: false },
+                None => Input::LinkRefused {
+                    link: program.link(&opened),
+                    reason: "never asked".to_owned(),
+                    is_port_closed: false,
+                },
             },
             6 => {
                 // Link ids are never reused.

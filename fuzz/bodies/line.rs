@@ -159,7 +159,7 @@ impl FuzzedLink {
                 let answer = match &message.body {
                     Body::Heartbeat(heartbeat) => {
                         let presence = heartbeat.presence.is_some().then(|| Box::new(self.me.clone()));
-                        Some(Body::HeartbeatAnswer(HeartbeatAnswer { server_id: me.clone(), presence }))
+                        Some(Body::HeartbeatAnswer(HeartbeatAnswer { server_id: me.clone(), presence, details: None }))
                     }
                     Body::WorkerAlive(_) => Some(Body::NoTask),
                     Body::WorkerStatus(status) => {

@@ -139,7 +139,7 @@ fn summed(to: &ToArgs, parts: &[MasterAnswer<WithLines<Vec<QueueView>>>]) -> Res
         let delayed =
             literal!(RecordsQuery { queue: name, status: Some(JobStatus::Delayed), ..RecordsQuery::default() });
         let jobs = matching(&to.join()?, &delayed)?.found;
-        queue.counts.delayed = jobs.iter().filter(|(_, job)| !is_standby(&job.cause_codes())).count() as u64;
+        queue.counts.delayed = jobs.iter().filter(|(_, job)| !is_standby(&job.codes)).count() as u64;
     }
     Ok(all.into_values().collect())
 }

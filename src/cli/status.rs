@@ -8,8 +8,6 @@ use mutirao_client::ask::{AskError, excerpt};
 use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_client::question::{WithLines, each_page, question};
 use mutirao_wire as wire;
-use mutirao_wire::facts::Facts;
-use mutirao_wire::node_notes::RegistryNotes;
 use mutirao_wire::text::{counted, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
@@ -158,7 +156,7 @@ impl NodeReport {
                 let circles = crate::cli::loan::guests::circles(neighbours);
                 text.extend(circles.iter().map(|sentence| format!("\n  circle     {sentence}")));
                 text += &extra_text(&hello.1);
-                [printable(&text)].into_iter().chain(peers(&nodes.1, &nodes.0, viewport)).collect::<Vec<_>>().join("\n")
+                [printable(&text)].into_iter().chain(peers(&nodes.1, viewport)).collect::<Vec<_>>().join("\n")
             }
             NodeReport::ThirdParty { heartbeat, rtt } => {
                 let id = ["SERVER_ID", "SERVER_UUID"].into_iter().find_map(|key| heartbeat[key].as_str());
@@ -231,15 +229,13 @@ fn extra_text(hello: &HelloAnswer) -> String {
     text
 }
 
-/// Formats the peer table, followed by the reason for each unavailable peer. `lines` are the pages of `NODES`.
-fn peers(nodes: &[NodeEntry], lines: &[String], viewport: Viewport) -> Vec<String> {
+/// Formats the peer table, followed by the reason for each unavailable peer.
+fn peers(nodes: &[NodeEntry], viewport: Viewport) -> Vec<String> {
     if nodes.is_empty() {
         return Vec::new();
     }
-    let facts = Facts::from_lines(lines);
-    let notes = RegistryNotes::from_lines(lines);
-    let rows: Vec<PeerRow> = nodes.iter().map(|node| table::peer_row(node, &notes, Duration::ZERO)).collect();
-    let is_out = |node: &NodeEntry| node.status != Status::Alive || Facts::of_node(node, &facts).is_drained;
+    let rows: Vec<PeerRow> = nodes.iter().map(|node| table::peer_row(node, Duration::ZERO)).collect();
+    let is_out = |node: &NodeEntry| node.status != Status::Alive || node.is_drained;
     let unavailable = nodes.iter().filter(|node| is_out(node) && !node.reason.is_empty());
     let reasons: Vec<String> =
         unavailable.map(|node| printable(&format!("{}: {}", node.address, node.reason))).collect();
@@ -324,6 +320,7 @@ mod tests {
             voters: vec![member(1, "alpha"), member(2, "beta"), member(3, "gamma")],
             learners: Vec::new(),
             reason: None,
+            non_voters: Vec::new(),
         }
     }
 

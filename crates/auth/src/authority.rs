@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mutirao_wire::message_text::for_display::NO_SECRET;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::{ErrorAnswer, Token};
 
 use super::token::expired_message;
@@ -29,9 +29,10 @@ impl TokenAuthority {
 
     /// The secret, or an error on a worker that has none.
     pub fn secret(&self) -> Result<&Secret, ErrorAnswer> {
-        self.secret
-            .as_ref()
-            .ok_or_else(|| unauthorized(format!("{NO_SECRET} to check tokens; send the request to its master")))
+        self.secret.as_ref().ok_or_else(|| {
+            unauthorized("this worker has no secret to check tokens; send the request to its master")
+                .with_cause(Cause::NoSecret)
+        })
     }
 
     /// Verifies a token, and returns the rights that it grants.

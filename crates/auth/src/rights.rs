@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use mutirao_wire::cause::Cause;
 use mutirao_wire::expiry::CredentialLifetime;
 use mutirao_wire::files::WRAPPER_SERVICE;
-use mutirao_wire::message_text::for_display::TLS_ONLY;
 use mutirao_wire::{ErrorAnswer, Permission, is_valid_name};
 
 use super::{Claims, NeighbourClaims, TokenRole, UserClaims, forbidden, unauthorized};
@@ -83,7 +83,10 @@ impl Rights {
     pub fn require(&self, permission: Permission) -> Result<(), ErrorAnswer> {
         Err(match (self, permission) {
             _ if self.has(permission) => return Ok(()),
-            (Rights::Unencrypted, _) => unauthorized(format!("{TLS_ONLY}; connect with TLS, or use https://")),
+            (Rights::Unencrypted, _) => {
+                unauthorized("this node serves this only over TLS; connect with TLS, or use https://")
+                    .with_cause(Cause::TlsOnly)
+            }
             (Rights::Anonymous, Permission::Node) => {
                 unauthorized("this node is protected; other nodes need its secret, given with --secret-file")
             }

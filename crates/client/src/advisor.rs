@@ -64,9 +64,8 @@ impl JobAdvisor {
             let mut shown = SortedSet::new();
             let mut backoff = POLL_BACKOFF;
             let mut is_last = false;
-            while let Ok((lines, _)) = question::<WhyAnswer>(&mut master, query.clone(), Duration::ZERO) {
-                let SoftwareAdvice { notes, installing, has_idle_neighbours, ask_again } =
-                    SoftwareAdvice::from_line(&lines[0]);
+            while let Ok((_, answer)) = question::<WhyAnswer>(&mut master, query.clone(), Duration::ZERO) {
+                let SoftwareAdvice { notes, installing, has_idle_neighbours, ask_again } = answer.advice;
                 for note in notes.into_iter().chain(installing).filter(|note| shown.insert(note.clone())) {
                     notify(&format!("note: {}", printable(&note)));
                 }

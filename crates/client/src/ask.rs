@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use mutirao_os::PROGRAM;
 use mutirao_wire as wire;
 use mutirao_wire::cause::{Cause, CauseCodes};
-use mutirao_wire::message_text::for_display;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
 use mutirao_wire::{
@@ -36,10 +35,13 @@ pub struct NodeReply {
 }
 
 impl NodeReply {
-    /// Machine-readable codes for the cause of an error, or for the reason given in a job's status. This also works for
-    /// older nodes, which do not send the codes.
+    /// Machine-readable codes for the cause of an error, or for the reason given in a job's status.
     pub fn cause_codes(&self) -> CauseCodes {
-        CauseCodes::from_answer(&self.line, &self.message.body)
+        match &self.message.body {
+            Body::JobAnswer(answer) => answer.codes.clone(),
+            Body::Error(error) => error.cause.map(CauseCodes::from).unwrap_or_default(),
+            _ => CauseCodes::default(),
+        }
     }
 }
 
@@ -187,10 +189,10 @@ pub fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
         .iter()
         .fold(detail.to_owned(), |detail, (protocol, command)| detail.replace(protocol, &PROGRAM.substitute(command)));
     let hint = match answer.code {
-        ErrorCode::Unauthorized if for_display::demands_tls(answer) => &format!(
+        ErrorCode::Unauthorized if answer.cause == Some(Cause::TlsOnly) => &format!(
             "; to use somebody's lab, ask them for an invitation (`{PROGRAM} invite`); with a token, add --tls-ca FILE"
         ),
-        ErrorCode::Unauthorized if for_display::lacks_secret(answer) => "",
+        ErrorCode::Unauthorized if answer.cause == Some(Cause::NoSecret) => "",
         ErrorCode::Unauthorized => {
             "; give a valid token in --token-file or NODE_TOKEN, or in a lab, join with a new invitation"
         }
@@ -233,7 +235,7 @@ pub(crate) fn is_idempotent(body: &Body) -> bool {
         }
         Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::BatchChange(_) | Body::Read(_) | Body::Why(_) => true,
         Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Batch(_) | Body::Timeline(_) => true,
-        Body::History(_) | Body::FleetLogs(_) | Body::InnerCall(_) | Body::Course(_) | Body::Explained(_) => true,
+        Body::History(_) | Body::FleetLogs(_) | Body::InnerCall(_) | Body::Course(_) => true,
         cluster_request!() | node_message!() | job_listing!() | plain_answer!() => true,
     }
 }
@@ -492,7 +494,7 @@ mod tests {
         assert!(!is_idempotent(&Body::Submit(Box::new(submit(None)))));
         assert!(is_idempotent(&Body::Submit(Box::new(submit(Some("k"))))));
         assert!(!is_idempotent(&call(0)) && !is_idempotent(&Body::Kick(id())));
-        assert!(is_idempotent(&Body::Cancel(id())) && is_idempotent(&Body::Jobs(Box::<JobsQuery>::default())));
+        assert!(is_idempotent(&Body::cancel(id())) && is_idempotent(&Body::Jobs(Box::<JobsQuery>::default())));
     }
 
     #[test]

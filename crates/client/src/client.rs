@@ -226,7 +226,7 @@ impl Client {
     /// Cancels the job. This has no effect on a finished job.
     pub fn cancel(&mut self, job: &JobId) -> Result<JobView, Error> {
         let job = JobRef::Id(job.clone());
-        let reply = ask_about(self.node.allow_failover(), &job, &Body::Cancel(job.clone()))?;
+        let reply = ask_about(self.node.allow_failover(), &job, &Body::cancel(job.clone()))?;
         self.parse_job(reply)
     }
 

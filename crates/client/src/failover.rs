@@ -100,9 +100,7 @@ impl Connection {
         let mut not_found_at = Vec::new();
         for (address, outcome) in self.query_all(query) {
             match outcome {
-                Ok((lines, JobAnswer { job, .. })) => {
-                    found.push((is_standby(&CauseCodes::from_job(&lines[0], &job)), address, job))
-                }
+                Ok((_, JobAnswer { job, codes, .. })) => found.push((is_standby(&codes), address, job)),
                 Err(error) if !error.retry() && !self.masters().is_unavailable(&address) => not_found_at.push(address),
                 Err(_) => {}
             }
@@ -129,12 +127,9 @@ impl Connection {
             let mut found = Vec::new();
             for (nth, (_, job)) in wanted.iter().enumerate() {
                 match question::<JobAnswer>(connection, status_query(job.clone(), None), Duration::ZERO) {
-                    Ok((lines, JobAnswer { job, .. })) => found.push((
-                        nth,
-                        is_standby(&CauseCodes::from_job(&lines[0], &job)),
-                        connection.address().clone(),
-                        job.job_id,
-                    )),
+                    Ok((_, JobAnswer { job, codes, .. })) => {
+                        found.push((nth, is_standby(&codes), connection.address().clone(), job.job_id))
+                    }
                     Err(error) if error.is_unavailable() => break,
                     Err(_) => {}
                 }

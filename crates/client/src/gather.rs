@@ -112,7 +112,7 @@ pub fn records(
     for (nth, part) in all.found.iter().enumerate() {
         for record @ JobRecord { view: job, .. } in &part.answer {
             let progress =
-                (job.status == JobStatus::Ok, job.attempt, job.status.is_ended(), !is_standby(&record.cause_codes()));
+                (job.status == JobStatus::Ok, job.attempt, job.status.is_ended(), !is_standby(&record.codes));
             let best = furthest.entry(job.job_id.clone()).or_insert((progress, nth));
             if progress > best.0 {
                 *best = (progress, nth);

@@ -455,7 +455,7 @@ mod tests {
         }
         let result = Json::new(result);
         let job = JobView { result, attempt, ..job(JobStatus::Ok) };
-        let answer = JobAnswer { task: JobTask::Submit, duplicate: false, job };
+        let answer = JobAnswer { task: JobTask::Submit, duplicate: false, job, codes: Default::default() };
         let reply = NodeReply { message: Message::plain(Body::JobAnswer(Box::new(answer))), line: String::new() };
         printed.complete(Some(&reply));
         (String::from_utf8(printed.streams[0].pending.clone()).unwrap(), printed.problems().join("; "))

@@ -3,17 +3,15 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedSet;
-use mutirao_wire::FailingAnswer;
 use mutirao_wire::accounting::AccountingAnswer;
 use mutirao_wire::apps::{AppChanged, AppLines, AppsAnswer};
 use mutirao_wire::batch::BatchAnswer;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer};
-use mutirao_wire::facts::ListedResources;
 use mutirao_wire::guests::GuestsAnswer;
 use mutirao_wire::shared::{Entry, KeyPage, Published};
 use mutirao_wire::{
-    Address, AuthAnswer, BatchesAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, HelloAnswer,
-    HistoryAnswer, JobAnswer, JobId, JobView, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer,
+    Address, AuthAnswer, BatchesAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, FailingAnswer,
+    HelloAnswer, HistoryAnswer, JobAnswer, JobId, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer,
     MembersAnswer, MembersDone, NodesAnswer, QueuesAnswer, RecordsAnswer, RecordsQuery, ServerId, ServiceName,
     SettingsAnswer, WhyAnswer, WorkerView, WorkersAnswer, literal,
 };
@@ -37,7 +35,7 @@ macro_rules! answers {
     )*};
 }
 answers! {
-    JobView: RetryAnswer, GuestsAnswer: GuestsAnswer, AccountingAnswer: AccountingAnswer,
+ GuestsAnswer: GuestsAnswer, AccountingAnswer: AccountingAnswer,
     BatchAnswer: BatchAnswer, DiskAnswer: DiskAnswer, FailingAnswer: FailingAnswer, MembersAnswer: MembersAnswer,
     DoctorAnswer: DoctorAnswer, AppsAnswer: FleetAnswer, AppChanged: FleetChanged, AppLines: FleetLines,
     Published: PublishAnswer, Entry: ReadAnswer, KeyPage: KeysAnswer,
@@ -196,14 +194,10 @@ pub fn list_workers(channel: &mut dyn RequestChannel) -> Result<WithLines<Vec<Wo
 /// The names of a master's own workers that run commands, each with its named resources. `None` if the master does not
 /// tell.
 pub(crate) fn command_workers(master: &Connection) -> Option<Vec<(String, Vec<String>)>> {
-    let (lines, workers) = list_workers(&mut master.duplicate()).ok()?;
-    let resources = Vec::from_iter(lines.iter().flat_map(|line| ListedResources::from_line(line)));
-    if resources.len() != workers.len() {
-        return None;
-    }
+    let (_, workers) = list_workers(&mut master.duplicate()).ok()?;
     let mut found = Vec::new();
-    for (worker, resources) in workers.into_iter().zip(resources) {
-        let names = resources.as_ref().map_or(&[][..], |resources| resources.named.all());
+    for worker in workers {
+        let names = worker.resources.as_ref().map_or(&[][..], |resources| resources.named.all());
         if worker.owner.is_none() && worker.services.iter().any(|name| name.as_str() == "shell") {
             found.push((worker.name, names.iter().map(|(name, _)| name.as_str().to_owned()).collect()));
         }

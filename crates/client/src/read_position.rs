@@ -8,13 +8,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::output_cursor::OutputCursor;
 use mutirao_wire::{JobOutput, JobRef};
 
 use crate::ask::ask;
 use crate::connection::Connection;
-use crate::waiting::status_query;
+use crate::waiting::cursor_query;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -71,7 +70,7 @@ impl PositionReporter {
                 let mut state = locked(&shared);
                 if state.is_writing || state.unreported >= MIN_REPORT_BYTES {
                     state.unreported = 0;
-                    let query = status_query(job.clone(), None).with(ExtraKeys::Cursor(state.cursor.clone()));
+                    let query = cursor_query(job.clone(), state.cursor.clone());
                     drop(state);
                     // Ignore errors, because the main connection handles an unavailable master.
                     let _: Result<_, _> = ask(&mut connection, query, Duration::ZERO);

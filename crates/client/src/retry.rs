@@ -72,7 +72,7 @@ pub fn retry(
 
 fn read(reply: NodeReply, master: &Connection) -> Result<(String, JobView), AskError> {
     match reply.message.body {
-        Body::RetryAnswer(_) => reply.read(master.address()),
+        Body::RetryAnswer(answer) => Ok((reply.line, answer.job)),
         _ => reply.read(master.address()).map(|(line, JobAnswer { job, .. })| (line, job)),
     }
 }

@@ -23,8 +23,7 @@ pub fn stuck_job_note(job: &JobView, codes: &CauseCodes, masters: &KnownMasters)
     let reason = job.reason.as_deref()?;
     let awaits_turn = matches!(cause, Cause::Busy | Cause::Starting) && !codes.help.contains(&Cause::BehindOwnBatch);
     let is_stuck = job.status == JobStatus::Queued && !awaits_turn;
-    (is_stuck && masters.mark_reported(reason))
-        .then(|| format!("job {} {}", job.job_id, printable(&codes.reword(reason))))
+    (is_stuck && masters.mark_reported(reason)).then(|| format!("job {} {}", job.job_id, printable(reason)))
 }
 
 /// Explains to the user why nothing is arriving on a connection.
@@ -64,8 +63,8 @@ impl StallNotifier {
         let answer =
             question::<JobAnswer>(&mut connection.short_timeout_to(connection.address()), query, Duration::ZERO);
         self.queried_at = Instant::now();
-        let Ok((lines, JobAnswer { job, .. })) = answer else { return };
-        if let Some(line) = stuck_job_note(&job, &CauseCodes::from_job(&lines[0], &job), connection.masters()) {
+        let Ok((_, JobAnswer { job, codes, .. })) = answer else { return };
+        if let Some(line) = stuck_job_note(&job, &codes, connection.masters()) {
             (self.notify)(&line);
         }
     }
@@ -79,20 +78,16 @@ mod tests {
     #[test]
     fn each_reason_is_reported_once_unless_the_job_only_waits_for_its_turn() {
         let masters = KnownMasters::from("a:1".parse::<Address>().unwrap());
-        for (reason, is_reported) in [
-            ("waits: 2 workers offer `x`, both busy; it is next", false),
-            ("waits: its queue `q` is at its limit of 10 running jobs", false),
-            ("waits: its queue `q` is at its limit of 0 running jobs", true),
-            ("waits: all 2 workers that offer `x` are draining", true),
-            ("waits: all 3 workers that offer `x` are draining", false),
-            ("waits: no worker of this master can run it; at beta: the device is busy", true),
+        for (reason, cause, is_reported) in [
+            ("waits: 2 workers offer `x`, both busy; it is next", Cause::Busy, false),
+            ("waits: its queue `q` is at its limit of 10 running jobs", Cause::Busy, false),
+            ("waits: its queue `q` is at its limit of 0 running jobs", Cause::Other, true),
+            ("waits: all 2 workers that offer `x` are draining", Cause::Other, true),
+            ("waits: all 3 workers that offer `x` are draining", Cause::Other, false),
+            ("waits: no worker of this master can run it; at beta: the device is busy", Cause::Other, true),
         ] {
             let job = JobView { reason: Some(reason.to_owned()), ..job(JobStatus::Queued) };
-            assert_eq!(
-                stuck_job_note(&job, &CauseCodes::from_job("{}", &job), &masters).is_some(),
-                is_reported,
-                "{reason}"
-            );
+            assert_eq!(stuck_job_note(&job, &cause.into(), &masters).is_some(), is_reported, "{reason}");
         }
     }
 }

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use mutirao_wire::cause::{Cause, CauseCodes, ExtraKeys};
+use mutirao_wire::cause::{Cause, CauseCodes};
 use mutirao_wire::output_cursor::OutputCursor;
 use mutirao_wire::text::printable;
 use mutirao_wire::{
@@ -49,7 +49,12 @@ pub fn record_of(channel: &mut dyn RequestChannel, job: &JobId, mut query: Recor
 
 /// A query for the state of a job, without its output. The node may delay the answer by `wait` until the job ends.
 pub fn status_query(job: JobRef, wait: Option<Duration>) -> Body {
-    Body::Result(Box::new(ResultQuery { job, wait, output: Watch::No }))
+    Body::Result(Box::new(ResultQuery { job, wait, output: Watch::No, cursor: None }))
+}
+
+/// A `RESULT` that tells the master how far the client has read a job's output.
+pub(crate) fn cursor_query(job: JobRef, cursor: OutputCursor) -> Body {
+    Body::Result(Box::new(ResultQuery { job, wait: None, output: Watch::No, cursor: Some(cursor) }))
 }
 
 fn no_worker_note(job: &JobView, codes: &CauseCodes) -> Option<String> {
@@ -62,7 +67,7 @@ fn no_worker_note(job: &JobView, codes: &CauseCodes) -> Option<String> {
         false if fits_nowhere || cause == Cause::NotOffered => "a suitable worker connects",
         _ => return None,
     };
-    let why = printable(codes.reword(job.reason.as_deref()?).trim_start_matches("waits: "));
+    let why = printable(job.reason.as_deref()?.trim_start_matches("waits: "));
     Some(format!("{why}; the job is kept until {until}"))
 }
 
@@ -121,8 +126,8 @@ impl JobWaiter<'_> {
                     let Body::JobAnswer(answer) = &reply.message.body else { return Ok(reply) };
                     if answer.job.status.is_ended() || self.is_expired() {
                         if let Some(cursor) = wait_state.cursor().filter(|cursor| cursor.attempt > 0) {
-                            let done = ExtraKeys::Cursor(OutputCursor { is_done: true, ..cursor });
-                            let query = status_query(JobRef::Id(answer.job.job_id.clone()), None).with(done);
+                            let done = OutputCursor { is_done: true, ..cursor };
+                            let query = cursor_query(JobRef::Id(answer.job.job_id.clone()), done);
                             // If this fails, the master keeps the output until it expires.
                             let _: Result<_, _> = ask(channel, query, Duration::ZERO);
                         }
@@ -190,7 +195,7 @@ impl JobWaiter<'_> {
 
     /// The next query for a job.
     pub fn query(&self, job: JobRef) -> Body {
-        Body::Result(Box::new(ResultQuery { job, wait: Some(self.wait()), output: self.output }))
+        Body::Result(Box::new(ResultQuery { job, wait: Some(self.wait()), output: self.output, cursor: None }))
     }
 
     /// Updates the request's `WAIT_MS` to the remaining time.
@@ -219,7 +224,7 @@ impl JobWaiter<'_> {
         };
         let cursor = wait_state.cursor().zip(job.clone()).map(|(cursor, job)| Message {
             id: RequestId::new(CURSOR_ID),
-            body: status_query(job, None).with(ExtraKeys::Cursor(OutputCursor { is_here: true, ..cursor })),
+            body: cursor_query(job, OutputCursor { is_here: true, ..cursor }),
         });
         // Send the output cursor first, so that the master knows where to resume the output. The exception is the first
         // SUBMIT, because the job does not exist before it.
@@ -295,7 +300,7 @@ impl JobWaiter<'_> {
                         // For a running job, show the attempt instead of the reason, whose worker id would mean nothing
                         // to the user.
                         let runs = format!("is running, in attempt {}", answer.job.attempt);
-                        let state = if cause == Cause::Running { runs } else { printable(&codes.reword(reason)) };
+                        let state = if cause == Cause::Running { runs } else { printable(reason) };
                         (self.notify)(&format!("job {} {state}", answer.job.job_id));
                     }
                     if is_failure || cause == Cause::AwaitsOthers {
@@ -408,7 +413,12 @@ fn relocate_job(
 /// Builds an answer from a job's last known state, for when the wait times out while its master is unavailable.
 fn last_known_reply(job: JobView) -> NodeReply {
     let reason = Some("its master does not answer; this is the last known state".to_owned());
-    let answer = JobAnswer { task: JobTask::Result, duplicate: false, job: JobView { reason, ..job } };
+    let answer = JobAnswer {
+        task: JobTask::Result,
+        duplicate: false,
+        job: JobView { reason, ..job },
+        codes: Default::default(),
+    };
     let message = Message::plain(Body::JobAnswer(Box::new(answer)));
     let mut line = Vec::new();
     mutirao_wire::encode(&message, &mut line);
@@ -429,6 +439,7 @@ mod tests {
             task: JobTask::Submit,
             duplicate: false,
             job: job(status),
+            codes: Default::default(),
         })))
     }
 
@@ -516,7 +527,12 @@ mod tests {
 
     #[test]
     fn the_id_of_a_job_is_reported_once_it_is_accepted_and_before_it_has_ended() {
-        let accepted = JobAnswer { task: JobTask::Result, duplicate: false, job: job(JobStatus::Queued) };
+        let accepted = JobAnswer {
+            task: JobTask::Result,
+            duplicate: false,
+            job: job(JobStatus::Queued),
+            codes: Default::default(),
+        };
         let unknown = ErrorAnswer::new("RESULT", ErrorCode::NotFound, "no such key");
         for (key_answer, expected) in
             [(Body::JobAnswer(Box::new(accepted)), "told a-1-1, x"), (Body::Error(Box::new(unknown)), "xtold a-1-1, ")]

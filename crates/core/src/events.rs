@@ -2,6 +2,7 @@
 
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::LinkId;
+use mutirao_wire::facts::{EventDetail, Facts};
 use mutirao_wire::{Address, Event, EventKind, ServerId};
 
 /// The maximum number of event streams. Each event is sent once per stream, so this bounds the work per event.
@@ -48,9 +49,14 @@ impl EventStreams {
         kind: EventKind,
         server_id: Option<ServerId>,
         address: Option<Address>,
-        detail: String,
+        detail: EventDetail,
     ) -> Event {
-        Event { seq: self.next_seq(), kind, server_id, address, detail }
+        let EventDetail { text: detail, mut facts } = detail;
+        let seq = self.next_seq();
+        if *facts != Facts::default() {
+            facts.of = seq.to_string();
+        }
+        Event { seq, kind, server_id, address, detail, job_id: None, loan_id: None, facts }
     }
 
     pub(crate) fn next_seq(&mut self) -> u64 {
@@ -79,7 +85,8 @@ mod tests {
     #[test]
     fn numbers_have_no_gaps() {
         let mut events = EventStreams::default();
-        let seqs: Vec<_> = (0..3).map(|_| events.new_event(EventKind::Hot, None, None, String::new()).seq).collect();
+        let seqs: Vec<_> =
+            (0..3).map(|_| events.new_event(EventKind::Hot, None, None, String::new().into()).seq).collect();
         assert_eq!(seqs, [1, 2, 3]);
     }
 }

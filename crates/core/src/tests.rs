@@ -108,7 +108,7 @@ impl NodeDriver {
     }
 
     fn answer_heartbeat(&mut self, link: LinkId, who: &str) -> &mut NodeDriver {
-        self.receive(link, Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id(who), presence: None }))
+        self.receive(link, Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id(who), presence: None, details: None }))
     }
 
     fn sent(&mut self, to: LinkId) -> Body {
@@ -333,7 +333,7 @@ fn a_native_peer_under_two_names_has_two_rows_of_which_one_counts() {
     driver.until(0);
     let links = [driver.open(), driver.open()];
     let presence = Some(Box::new(presence("b", "127.0.0.1:9102")));
-    let answer = Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("b"), presence });
+    let answer = Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("b"), presence, details: None });
     driver.receive(links[0], answer.clone()).receive(links[1], answer.clone());
     let rows = driver.node.registry(driver.now);
     let keys = Vec::from_iter(rows.iter().map(|row| (row.key.as_str(), row.is_second_address())));
@@ -356,7 +356,7 @@ fn a_peer_that_sends_the_heartbeat_back_has_a_row_unless_this_node_has_received_
             let inbound = driver.accept(0, "127.0.0.1:50000");
             driver.receive(inbound, Body::Heartbeat(heartbeat.clone()));
         }
-        let answer = HeartbeatAnswer { server_id: id("self"), presence: heartbeat.presence };
+        let answer = HeartbeatAnswer { server_id: id("self"), presence: heartbeat.presence, details: None };
         assert_eq!(driver.receive(link, Body::HeartbeatAnswer(answer)).statuses(), expected);
     }
 }
@@ -410,7 +410,7 @@ fn connection_errors_are_shown_as_the_peers_reason() {
     assert!(reason(&driver).contains("did not answer: reset"), "{}", reason(&driver));
     driver.until(3000);
     let (link, _) = driver.expect_connect();
-    driver.feed(Input::LinkRefused { link, reason: "no route".to_owned() });
+    driver.feed(Input::LinkRefused { link, reason: "no route".to_owned(), is_port_closed: false });
     assert_eq!(reason(&driver), "has never answered; no route");
     driver.until(60_000);
     driver.expect_connect();
@@ -463,7 +463,7 @@ fn a_lost_learnt_peer_is_contacted_at_the_address_that_it_next_connects_from() {
     };
     driver.receive(inbound, heartbeat("192.0.2.7:9102"));
     let (link, _) = driver.expect_connect();
-    driver.feed(Input::LinkRefused { link, reason: "refused".to_owned() });
+    driver.feed(Input::LinkRefused { link, reason: "refused".to_owned(), is_port_closed: false });
     driver.receive(inbound, heartbeat("192.0.2.7:9103")).until(200);
     assert_eq!(driver.expect_connect().1, at("192.0.2.7:9103"));
     assert_eq!(driver.statuses().len(), 1);
@@ -565,9 +565,9 @@ fn a_name_without_a_presence_is_shown_while_the_same_peer_answers() {
     driver.until(0);
     let link = driver.open();
     let shown = |driver: &NodeDriver| driver.node.registry(driver.now).pop().map(|entry| (entry.name, entry.role));
-    let answer = Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("b"), presence: None });
     let details = mutirao_wire::third_party::HeartbeatDetails { name: Some("beta".to_owned()), ..Default::default() };
-    driver.receive(link, answer.with(mutirao_wire::cause::ExtraKeys::Heartbeat(details)));
+    let answer = HeartbeatAnswer { server_id: id("b"), presence: None, details: Some(Box::new(details)) };
+    driver.receive(link, Body::HeartbeatAnswer(answer));
     assert_eq!(shown(&driver), Some((Some("beta".to_owned()), None)));
     driver.until(2500);
     driver.answer_heartbeat(link, "b");
@@ -584,7 +584,8 @@ fn stopping_sends_leave_to_native_peers_only() {
     let native = driver.open();
     let third_party = driver.open();
     let known = Some(Box::new(presence("b", "127.0.0.1:9102")));
-    driver.receive(native, Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("b"), presence: known }));
+    driver
+        .receive(native, Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("b"), presence: known, details: None }));
     driver.answer_heartbeat(third_party, "c");
     driver.out.clear();
     driver.feed(Input::Command(Command::Stop));
@@ -637,7 +638,7 @@ fn a_borrowed_worker_that_is_no_longer_needed_is_sent_back() {
     it.feed(Input::Tick);
     let peer = it.open();
     let presence = Some(Box::new(presence("B", "127.0.0.1:9102")));
-    it.receive(peer, Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("B"), presence }));
+    it.receive(peer, Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("B"), presence, details: None }));
     let client = it.accept(2, "127.0.0.1:50000");
     let name = |text: &str| ServiceName::new(text).unwrap();
     for nth in 0..3 {
@@ -654,7 +655,7 @@ fn a_borrowed_worker_that_is_no_longer_needed_is_sent_back() {
     let answer = LoanAnswer::Accepted { master: Some(id("B")), offered: 1, workers, dialect: None };
     it.feed(Input::Message { link: peer, message: Message { id: mark, body: Body::LoanAnswer(Box::new(answer)) } });
     for nth in 0..3 {
-        it.receive(client, Body::Cancel(JobRef::Key(format!("job-{nth}"))));
+        it.receive(client, Body::cancel(JobRef::Key(format!("job-{nth}"))));
     }
     it.until(1000);
     let guest = it.accept(4, "127.0.0.1:50001");

@@ -6,8 +6,8 @@ use std::time::Duration;
 use mutirao_sorted::SliceOrder;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::expiry::{CredentialKind, CredentialLifetime};
+use mutirao_wire::gpus::is_unmeasured;
 use mutirao_wire::guests::NeighbourView;
-use mutirao_wire::message_text::{for_display, is_unmeasured};
 use mutirao_wire::text::{bytes_text, counted};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{ElectAnswer, FailingWorker, JobRecord, quote};
@@ -168,15 +168,14 @@ fn expiry(lifetime: &CredentialLifetime, now: u64) -> Option<OperatorAlert> {
 fn stuck_job(record: &JobRecord) -> Option<(String, OperatorAlert)> {
     let job = &record.view;
     let service = job.service.as_ref()?.to_string();
-    let (text, remedy) = match record.cause_codes().cause() {
+    let (text, remedy) = match record.codes.cause() {
         Cause::NotOffered => (
             format!("No worker offers {service}, so its jobs wait"),
             "Start a worker that offers this service, or cancel the job",
         ),
         Cause::TooOld => (format!("A job of {service} needs a newer worker"), "Upgrade a worker, or cancel the job"),
         _ => {
-            let sent = record.sent_codes.unmet.as_deref();
-            let needs = quote(sent.or_else(|| for_display::unmet_needs(job.reason.as_deref()?))?, 100);
+            let needs = quote(record.codes.unmet.as_deref()?, 100);
             (
                 format!("No worker can run a {service} job that needs {needs}"),
                 "Start a worker with these resources, or cancel the job",

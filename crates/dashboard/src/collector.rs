@@ -8,13 +8,11 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::credit::{CreditTotals, TotalsQuery};
-use mutirao_wire::facts::Facts;
 use mutirao_wire::{Body, HistoryQuery, LoadAnswer, LoanView, ServerId, StatsAnswer, WorkerView};
 
-use super::GpuOverview;
-use super::LabPresence;
 use super::events::EventLog;
 use super::survey::{MasterSurvey, SurveyFindings};
+use super::{GpuOverview, LabPresence};
 
 /// The maximum number of entries fetched per list from one master.
 pub(super) const MAX_LISTED: usize = 1000;
@@ -29,8 +27,6 @@ pub(super) struct RoundResults {
     /// The cards of the workers that have any.
     pub(super) gpus: SortedMap<ServerId, SortedMap<u32, GpuOverview>>,
     pub(super) loans: Vec<LoanView>,
-    /// The structured details that the master sent with its lists of workers and loans.
-    pub(super) facts: Vec<Facts>,
     pub(super) credit: Vec<CreditTotals>,
     pub(super) stats: Option<StatsAnswer>,
 }
@@ -87,25 +83,17 @@ impl ClusterCollector {
         let events =
             |since| Body::History(Box::new(HistoryQuery { local: true, since: Some(since), ..Default::default() }));
         let totals = |after| Body::Totals(Box::new(TotalsQuery::after(after)));
-        let mut answer = answer?;
-        let facts = answer.facts().to_vec();
-        if let Body::WorkersAnswer(page) = answer.bare() {
-            for (worker, resources) in page.workers.iter().zip(answer.worker_resources()) {
-                if let Some(resources) = resources.as_ref().filter(|resources| !resources.gpus.is_empty()) {
-                    report.gpus.insert(worker.worker.clone(), GpuOverview::all(&resources.gpus));
-                }
-            }
-        }
-        answer.take_extra();
-        if matches!(step, RoundStep::Workers | RoundStep::Loans) {
-            report.facts.extend_from_slice(&facts);
-        }
-        let (step, request) = match (step, answer) {
+        let (step, request) = match (step, answer?) {
             (RoundStep::Load, Body::LoadAnswer(load)) => {
                 report.load = Some(*load);
                 (RoundStep::Workers, Body::Workers { after: None })
             }
             (RoundStep::Workers, Body::WorkersAnswer(page)) => {
+                for worker in &page.workers {
+                    if let Some(resources) = worker.resources.as_ref().filter(|resources| !resources.gpus.is_empty()) {
+                        report.gpus.insert(worker.worker.clone(), GpuOverview::all(&resources.gpus));
+                    }
+                }
                 match append(&mut report.workers, page.workers, page.more) {
                     Some(last) => (step, Body::Workers { after: Some(last.worker.clone()) }),
                     None => (RoundStep::Loans, Body::Loans { after: None }),
@@ -130,7 +118,7 @@ impl ClusterCollector {
                     page.entries.iter().map(|entry| entry.seq).max().filter(|seq| *seq > source.last_seq)?;
                 source.round = Some((step, report));
                 let request = events(source.last_seq);
-                self.events.add(master, page.entries, &facts, now);
+                self.events.add(master, page.entries, now);
                 return Some(request);
             }
             _ => return None,

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::facts::Facts;
-use mutirao_wire::node_notes::{LoadField, NodeNotes};
-use mutirao_wire::{LoanState, NodeEntry, ServiceStats, Status, WorkerState, quote};
+use mutirao_wire::{LoadField, LoanState, NodeEntry, ServiceStats, Status, WorkerState, quote};
 
 use super::collector::{MAX_LISTED, RoundResults};
 use super::{
@@ -31,7 +30,6 @@ const THROUGHPUT_STEPS: u64 = 58;
 /// A master as the registry knows it.
 pub struct KnownMaster {
     pub entry: NodeEntry,
-    pub notes: NodeNotes,
     /// Whether the master appears to be down, although its timeout has not passed.
     pub is_suspect: bool,
 }
@@ -134,7 +132,7 @@ impl ClusterCollector {
 }
 
 fn master(
-    KnownMaster { entry, notes, is_suspect }: &KnownMaster,
+    KnownMaster { entry, is_suspect }: &KnownMaster,
     report: Option<&RoundResults>,
     now: Duration,
 ) -> MasterOverview {
@@ -144,7 +142,7 @@ fn master(
     let answer = report.and_then(|it| it.load.as_ref());
     let stats = report.and_then(|it| it.stats.as_ref());
     let load = answer.map(|answer| answer.load).or(entry.load);
-    let reported = |field| if answer.is_some() || notes.has_reported(field) { load } else { None };
+    let reported = |field| if answer.is_some() || entry.has_reported(field) { load } else { None };
     let listed = report.map_or(0, |report| report.workers.len() as u64);
     // LOAD and WORKERS are answered at different times, so use the worker count from LOAD only if the list is missing
     // or truncated. Do not use it for an unresponsive master, whose workers may already be listed elsewhere.
@@ -157,8 +155,8 @@ fn master(
         name: entry.name.clone().unwrap_or_else(|| key_of(&entry.key)),
         address: entry.address.to_string(),
         status: entry.status.as_str().to_owned(),
-        stopped_cleanly: notes.stopped_cleanly,
-        unreported: notes.unreported.iter().map(|field| field.as_str().to_owned()).collect(),
+        stopped_cleanly: entry.stopped_cleanly,
+        unreported: entry.unreported.iter().map(|field| field.as_str().to_owned()).collect(),
         reason: match (entry.status, entry.role, report) {
             (Status::Alive, ..) if !is_current => "this master stopped responding".to_owned(),
             (Status::Alive, None, _) => "third-party master; no statistics are available".to_owned(),
@@ -211,7 +209,7 @@ fn largest_credit_entries(report: &RoundResults) -> SortedMap<String, CreditOver
 fn add_borrowers(state: &mut ClusterState, lender: &str, report: &RoundResults) {
     for loan in report.loans.iter().filter(|loan| loan.out && loan.is_slot_loan()) {
         if neighbours::is_neighbour(&loan.peer) {
-            let name = Facts::of_loan(loan, &report.facts).borrower.unwrap_or_else(|| loan.peer.clone());
+            let name = loan.facts.borrower.clone().unwrap_or_else(|| loan.peer.clone());
             state
                 .workers
                 .entry(key_of(loan.worker.as_str()))
@@ -243,7 +241,7 @@ fn add_workers(state: &mut ClusterState, at: &str, report: &RoundResults, away: 
             state.masters.entry(at.to_owned()).and_modify(|master| master.unlisted = master.unlisted.saturating_add(1));
             continue;
         }
-        let Facts { not_lent, host, .. } = Facts::of_worker(view, &report.facts);
+        let Facts { not_lent, host, .. } = (*view.facts).clone();
         let takes_jobs = matches!(view.status, WorkerState::Idle | WorkerState::Busy);
         let worker = WorkerOverview {
             id: view.worker.to_string(),
@@ -323,11 +321,7 @@ mod tests {
         let rest = r#""ADDRESS":"h:1","ROLE":"master","LEADS":true,"STATUS":"ALIVE","LEARNT":"configured""#;
         let nodes = ["a", "b"].map(|id| format!(r#"{{"KEY":"{id}","SERVER_ID":"{id}",{rest}}}"#)).join(",");
         let Body::NodesAnswer(page) = answer("NODES", &format!(r#""NODES":[{nodes}]"#)) else { panic!() };
-        let known: Vec<_> = page
-            .nodes
-            .into_iter()
-            .map(|entry| KnownMaster { entry, notes: Default::default(), is_suspect: false })
-            .collect();
+        let known: Vec<_> = page.nodes.into_iter().map(|entry| KnownMaster { entry, is_suspect: false }).collect();
         collector.state(&known, false, Duration::from_secs(second))
     }
 

@@ -4,8 +4,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::{SliceOrder, SortedMap};
-use mutirao_wire::facts::Facts;
-use mutirao_wire::message_text::for_display::without_counts;
+use mutirao_wire::log_text::without_counts;
 use mutirao_wire::{DRAIN_PREFIX, EventKind, HistoryEntry, ServerId, quote};
 
 use super::lost_workers::LostWorkers;
@@ -40,23 +39,22 @@ pub(super) struct EventLog {
 
 impl EventLog {
     /// Adds a page of a master's history. `now` is the time since 1970.
-    pub(super) fn add(&mut self, master: &ServerId, mut entries: Vec<HistoryEntry>, sent: &[Facts], now: Duration) {
+    pub(super) fn add(&mut self, master: &ServerId, mut entries: Vec<HistoryEntry>, now: Duration) {
         entries.order_by_key(|entry| entry.seq);
-        let entries = Vec::from_iter(entries.iter().map(|entry| (entry, Facts::of_entry(entry, sent))));
-        let events = entries.iter().map(|(entry, facts)| DashboardEvent {
+        let events = entries.iter().map(|entry| DashboardEvent {
             time: now.saturating_sub(entry.age).as_secs(),
             master: key_of(master.as_str()),
             about: entry.about.as_deref().map(key_of).unwrap_or_default(),
             kind: quote(&entry.state, MAX_CHARS),
             text: quote(without_counts(&entry.detail), MAX_CHARS),
-            sentence: quote(&summarise(entry, facts), MAX_CHARS),
-            routine: is_routine(&entry.state) || facts.is_preliminary,
+            sentence: quote(&summarise(entry), MAX_CHARS),
+            routine: is_routine(&entry.state) || entry.facts.is_preliminary,
             echo: false,
             of_slots: is_slot_loan(entry),
         });
         let events: Vec<DashboardEvent> = events.collect();
-        for ((entry, facts), event) in entries.iter().zip(&events) {
-            self.losses.record(entry, facts, event.time);
+        for (entry, event) in entries.iter().zip(&events) {
+            self.losses.record(entry, event.time);
         }
         self.insert(&events);
     }

@@ -1,7 +1,7 @@
 //! Describes a worker's GPUs in the same way for the dashboard, `top`, `member ls`, `doctor` and the metrics.
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_wire::facts::ListedResources;
+use mutirao_wire::WorkerView;
 use mutirao_wire::gpus::Gpu;
 use mutirao_wire::text::bytes_text;
 use serde::{Deserialize, Serialize};
@@ -36,14 +36,9 @@ impl GpuOverview {
         listed.map(|(unit, gpu)| (unit, GpuOverview::new(unit, gpu))).collect()
     }
 
-    /// The cards of each of the `count` workers in the pages of an answer to `WORKERS`.
-    pub fn of_workers(lines: &[String], count: usize) -> Vec<Vec<GpuOverview>> {
-        let resources = Vec::from_iter(lines.iter().flat_map(|line| ListedResources::from_line(line)));
-        // If a page is unreadable, the other entries can no longer be matched with their workers.
-        if resources.len() != count {
-            return vec![Vec::new(); count];
-        }
-        resources.into_iter().map(|it| GpuOverview::all(&it.unwrap_or_default().gpus).into_values().collect()).collect()
+    /// The cards of a worker.
+    pub fn of_worker(worker: &WorkerView) -> Vec<GpuOverview> {
+        worker.resources.iter().flat_map(|resources| GpuOverview::all(&resources.gpus).into_values()).collect()
     }
 
     /// Describes the card at position `unit` in its worker's list.

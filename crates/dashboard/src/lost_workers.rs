@@ -1,7 +1,6 @@
 //! Remembers lost workers, so that the dashboard can still show them as missing after their master has forgotten them.
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::facts::Facts;
 use mutirao_wire::{EventKind, HistoryEntry, quote};
 
 use super::events::KEPT_SECONDS;
@@ -27,14 +26,14 @@ pub(super) struct LostWorkers {
 
 impl LostWorkers {
     /// Records a history entry that happened at `time`. Entries from different masters may arrive in any order.
-    pub(super) fn record(&mut self, entry: &HistoryEntry, facts: &Facts, time: u64) {
+    pub(super) fn record(&mut self, entry: &HistoryEntry, time: u64) {
         use EventKind::*;
         let Some(kind @ (WorkerJoined | WorkerLeft | WorkerLost)) = EventKind::parse(&entry.state) else { return };
         let Some(id) = entry.about.clone() else { return };
         let key = key_of(&id);
         if self.transitions.get(&key).map_or(self.transitions.len() < MAX_REMEMBERED, |last| last.time <= time) {
             let at = key_of(entry.master.as_str());
-            let home = facts.lender.as_deref().map_or_else(|| at.clone(), key_of);
+            let home = entry.facts.lender.as_deref().map_or_else(|| at.clone(), key_of);
             let name = quote(entry.worker_name.as_deref().unwrap_or(&key), 64);
             let worker = WorkerOverview { id, name, home, at, status: LOST.into(), ..WorkerOverview::default() };
             self.transitions.insert(key, WorkerTransition { time, is_loss: kind == WorkerLost, worker });

@@ -3,9 +3,8 @@
 //! All masters' reports of the same event get the same summary, which is how duplicates are recognised.
 
 use mutirao_wire::EventKind::{self, *};
-use mutirao_wire::facts::Facts;
 use mutirao_wire::incident::IncidentKind;
-use mutirao_wire::message_text::for_display::before;
+use mutirao_wire::log_text::before;
 use mutirao_wire::{HistoryEntry, LoanView};
 
 use super::key_of;
@@ -21,10 +20,10 @@ pub(super) fn is_slot_loan(entry: &HistoryEntry) -> bool {
     entry.loan.as_ref().is_some_and(|loan| loan.as_str().starts_with(LoanView::SLOT_LOAN_PREFIX))
 }
 
-pub(super) fn summarise(entry: &HistoryEntry, facts: &Facts) -> String {
+pub(super) fn summarise(entry: &HistoryEntry) -> String {
     let master = entry.master_name.as_str();
     let detail = entry.detail.as_str();
-    let subject = entry.worker_name.as_deref().or(facts.name.as_deref()).unwrap_or("A node");
+    let subject = entry.worker_name.as_deref().or(entry.facts.name.as_deref()).unwrap_or("A node");
     let summary = match EventKind::parse(&entry.state) {
         Some(PeerAlive) => Some(format!("{subject} is alive")),
         Some(PeerTimeout) => Some(format!("{subject} does not answer")),
@@ -42,16 +41,16 @@ pub(super) fn summarise(entry: &HistoryEntry, facts: &Facts) -> String {
         Some(WorkerQuarantined) => Some(format!("{subject} fails too often, and gets no jobs for a while")),
         Some(WorkerAdopted) => Some(format!("{} now works for another master, which has taken it over", worker(entry))),
         Some(kind @ (WorkerLent | WorkerBorrowed | WorkerRecalled | WorkerReturned | LoanEnded)) => {
-            summarise_loan(kind, entry, facts)
+            summarise_loan(kind, entry)
         }
         Some(StoreFailed) => Some(format!("The disk of {master} is failing")),
         Some(StoreSlow) => Some(format!("The disk of {master} is slow")),
         Some(StoreWell) => Some(format!("The disk of {master} works again")),
-        Some(Leader) if facts.is_preliminary => Some(format!("{master} has found the leader")),
+        Some(Leader) if entry.facts.is_preliminary => Some(format!("{master} has found the leader")),
         Some(Leader) => Some(format!("{subject} leads the group")),
-        Some(GroupJoined) if facts.is_founder => Some(format!("{master} has founded the group")),
-        Some(GroupJoined) if facts.is_preliminary => Some(format!("{master} is admitted to the group")),
-        Some(MemberAdmitted) => facts.name.as_ref().map(|name| format!("{name} has joined the group")),
+        Some(GroupJoined) if entry.facts.is_founder => Some(format!("{master} has founded the group")),
+        Some(GroupJoined) if entry.facts.is_preliminary => Some(format!("{master} is admitted to the group")),
+        Some(MemberAdmitted) => entry.facts.name.as_ref().map(|name| format!("{name} has joined the group")),
         Some(GroupLeft) => Some(format!("{master} has left the group")),
         Some(MemberRemoved) => Some("The group has removed a master".to_owned()),
         Some(QuorumLost) => Some("The group has lost its majority".to_owned()),
@@ -64,9 +63,9 @@ pub(super) fn summarise(entry: &HistoryEntry, facts: &Facts) -> String {
 
 /// Summarises a loan event. Lender and borrower word it differently, so the summary names only the worker and the
 /// borrower.
-fn summarise_loan(kind: EventKind, entry: &HistoryEntry, facts: &Facts) -> Option<String> {
+fn summarise_loan(kind: EventKind, entry: &HistoryEntry) -> Option<String> {
     let worker = worker(entry);
-    let borrower = key_of(facts.borrower.as_deref().unwrap_or(&entry.master_name));
+    let borrower = key_of(entry.facts.borrower.as_deref().unwrap_or(&entry.master_name));
     let only_slots = is_slot_loan(entry);
     Some(match kind {
         WorkerLent | WorkerBorrowed if only_slots => format!("{worker} helps {borrower}"),
@@ -74,7 +73,7 @@ fn summarise_loan(kind: EventKind, entry: &HistoryEntry, facts: &Facts) -> Optio
         WorkerReturned if only_slots => format!("{worker} no longer helps {borrower}"),
         WorkerReturned => format!("{worker} is back from {borrower}"),
         WorkerRecalled if only_slots => {
-            format!("{worker} stops a job of {} to run a job of its own master", facts.borrower.as_ref()?)
+            format!("{worker} stops a job of {} to run a job of its own master", entry.facts.borrower.as_ref()?)
         }
         WorkerRecalled => format!("{worker} is asked to return from {borrower}"),
         _ => format!("The loan of {worker} has ended"),

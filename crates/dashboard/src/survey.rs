@@ -203,7 +203,7 @@ fn probes(mut stats: StatsAnswer) -> impl Iterator<Item = Body> {
 }
 
 fn is_stuck(job: &JobRecord) -> bool {
-    let codes = job.cause_codes();
+    let codes = &job.codes;
     let is_unoffered = codes.cause() == Cause::NotOffered && !codes.help.contains(&Cause::MayBorrow);
     // A job that fits no local worker is not stuck if a lender is merely busy, because that lender may have a worker
     // that fits.
@@ -219,16 +219,15 @@ mod tests {
 
     #[test]
     fn a_busy_lender_counts_only_for_a_service_that_somebody_offers() {
-        let is_stuck_with = |cause: &str| {
-            let reason = format!("waits: {cause}; beta was asked, but has no free slot for it");
-            let job = json!({"PRIORITY": 4, "JOB_ID": "a-1-0", "STATUS": "QUEUED", "AGE_MS": 9000, "REASON": reason});
+        let is_stuck_with = |cause: &str, help: &[&str]| {
+            let job = json!({"PRIORITY": 4, "JOB_ID": "a-1-0", "STATUS": "QUEUED", "AGE_MS": 9000, "CAUSE": cause, "HELP": help});
             let page = json!({"TASK": "RECORDS", "RESPONSE": "OK", "JOBS": [job]});
             let Body::RecordsAnswer(answer) = mutirao_wire::decode(page.to_string().as_bytes()).unwrap().body else {
                 panic!("no answer about a job")
             };
             is_stuck(&answer.jobs[0])
         };
-        assert!(is_stuck_with("no worker offers the service `render`"));
-        assert!(!is_stuck_with("no worker of this master can run it, because none has what it needs: gpu"));
+        assert!(is_stuck_with("NOT_OFFERED", &["BUSY"]));
+        assert!(!is_stuck_with("NEEDS_UNMET", &["MAY_BORROW", "BUSY"]));
     }
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use mutirao_wire::node_notes::NodeNotes;
 use mutirao_wire::{Body, ServerId, decode};
 use serde_json::{Value, json};
 
@@ -17,8 +16,8 @@ struct MockCluster {
     /// The fields of the answers, by master and task. Any other task is unknown.
     answers: Value,
     dead: Vec<&'static str>,
-    /// The notes about every master.
-    notes: NodeNotes,
+    /// Whether the dead masters have said goodbye.
+    stopped_cleanly: bool,
     asked: Vec<String>,
     seconds: u64,
 }
@@ -87,7 +86,10 @@ impl MockCluster {
         let known: Vec<_> = page
             .nodes
             .into_iter()
-            .map(|entry| KnownMaster { entry, notes: self.notes.clone(), is_suspect: false })
+            .map(|entry| KnownMaster {
+                entry: mutirao_wire::NodeEntry { stopped_cleanly: self.stopped_cleanly, ..entry },
+                is_suspect: false,
+            })
             .collect();
         self.collector.state(&known, false, now)
     }
@@ -203,7 +205,7 @@ fn a_full_disk_and_a_failing_worker_raise_alerts() {
 fn a_master_that_stopped_cleanly_is_shown_as_timeout_without_an_alert() {
     let cluster = &mut MockCluster { dead: vec!["b"], ..MockCluster::default() };
     assert_eq!(cluster.alerts(), ["Master b does not answer | member rm b"]);
-    cluster.notes.stopped_cleanly = true;
+    cluster.stopped_cleanly = true;
     assert_eq!(cluster.alerts(), [""; 0]);
     assert_eq!(cluster.poll().masters["b"].status, "TIMEOUT");
 }
@@ -272,7 +274,14 @@ fn an_event_from_several_masters_is_shown_once_and_without_ids() {
         (31, "WORKER_RETURNED", "w", "the slots of ana are given back to a: loan slots-9, after 2.0 s; jobs done: 1"),
         (9, "PEER_TIMEOUT", "", "c: no answer for 10.1 s"),
     ];
-    let answers = json!({"a": {"HISTORY": history("a", &owner)}, "b": {"HISTORY": history("b", &borrower)}});
+    let mut answers = json!({"a": {"HISTORY": history("a", &owner)}, "b": {"HISTORY": history("b", &borrower)}});
+    let fact = |age: u64, key: &str, value: Value| json!({"OF": (5000 - age).to_string(), key: value});
+    let mut facts = vec![fact(90, "NAME", json!("a")), fact(10, "NAME", json!("c"))];
+    facts.extend([80, 78, 76, 40, 30].map(|age| fact(age, "BORROWER", json!("b"))));
+    answers["a"]["HISTORY"]["FACTS"] = json!(facts);
+    let mut facts = vec![fact(90, "NAME", json!("a")), fact(9, "NAME", json!("c"))];
+    facts.extend([92, 91].map(|age| fact(age, "PRELIMINARY", json!(true))));
+    answers["b"]["HISTORY"]["FACTS"] = json!(facts);
     let expected = [
         "a leads the group",
         "ana is lent to b",

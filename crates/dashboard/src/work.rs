@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use mutirao_conventions::batch_names::{full_name, short_name};
 use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
-use mutirao_wire::apps::{AppView, InstanceState, InstanceView};
-use mutirao_wire::message_text::for_display;
+use mutirao_wire::apps::{AppView, InstanceState, InstanceView, UNPLACED};
+use mutirao_wire::log_text::before;
 use mutirao_wire::shared::{RUN_PREFIX, SCHEDULE_PREFIX, TAG_PREFIX};
 use mutirao_wire::{DEFAULT_QUEUE, JobCounts, MAX_NAME_BYTES, Share, quote};
 
@@ -84,7 +84,7 @@ fn problem_of(app: &AppView) -> String {
 
 /// Extracts the cause from an instance's reason text, dropping the advice that follows it.
 fn cause_in(reason: &str) -> &str {
-    for_display::before(reason.trim_start_matches(for_display::UNPLACED), "; ")
+    before(reason.trim_start_matches(UNPLACED), "; ")
 }
 
 /// Adds up the batches and queues of these masters.

@@ -2,7 +2,7 @@
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::EventKind;
-use mutirao_wire::message_text::for_display::worker_of_success;
+use mutirao_wire::log_text::worker_of_success;
 
 use crate::plan::{DemoLendingRule, NodeIndex};
 

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use mutirao_cli_support::use_colour;
-use mutirao_wire::message_text::for_display;
+use mutirao_wire::log_text::worker_of_success;
 use mutirao_wire::text::{one_line, printable};
 
 use crate::format_seconds;
@@ -83,7 +83,7 @@ fn counts_text(counts: MasterCounts) -> String {
 
 /// Whether a log line only reports a successful job. There are thousands of them.
 fn is_job_success(text: &str) -> bool {
-    for_display::worker_of_success(text).is_some()
+    worker_of_success(text).is_some()
 }
 
 /// The output of `node tool cluster`.

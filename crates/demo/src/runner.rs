@@ -20,7 +20,7 @@ use crossbeam_channel::{Receiver, Sender, select, unbounded};
 use mutirao_cli_support::{CliResult, CommandError, exit};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::WorkerState;
-use mutirao_wire::message_text::for_display::without_counts;
+use mutirao_wire::log_text::without_counts;
 use tempfile::TempDir;
 
 use crate::child::{NodeProcess, describe_exit};

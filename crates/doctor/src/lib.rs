@@ -28,8 +28,6 @@ use mutirao_supervisor::machine::sandbox;
 use mutirao_supervisor::presence;
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery, DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::Bits;
-use mutirao_wire::node_notes::RegistryNotes;
-use mutirao_wire::non_voters::NonVoters;
 use mutirao_wire::{Address, Body, NodeEntry, NodesAnswer, NodesQuery, Role, Status, decode, quote};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
@@ -178,7 +176,8 @@ impl Doctor {
         while let Some(line) = self.query(peer, &question)
             && let Some(Body::WorkersAnswer(page)) = body(&line)
         {
-            for (worker, gpus) in page.workers.iter().zip(GpuOverview::of_workers(&[line], page.workers.len())) {
+            for worker in &page.workers {
+                let gpus = GpuOverview::of_worker(worker);
                 let faulty = gpus.iter().filter(|gpu| !gpu.fault.is_empty());
                 self.report_all(at, "gpus", faulty.map(|gpu| findings::unavailable_gpu(&worker.name, gpu)));
             }
@@ -193,8 +192,9 @@ impl Doctor {
 
     /// Reports live peers of the target that do not vote in its consensus group.
     fn check_voters(&self) {
-        for peer in NonVoters::from_line(&self.query(None, "elect").unwrap_or_default()) {
-            self.report(&self.target, "voters", findings::non_voter(&peer));
+        let Some(Body::ElectAnswer(answer)) = self.query(None, "elect").and_then(|line| body(&line)) else { return };
+        for peer in &answer.non_voters {
+            self.report(&self.target, "voters", findings::non_voter(peer));
         }
     }
 
@@ -254,10 +254,9 @@ impl Doctor {
     /// The native masters in the registry that have not stopped cleanly, and the peers that have never answered.
     fn peers(&self) -> Result<Vec<NodeEntry>, AskError> {
         let page = |after| Body::Nodes(Box::new(NodesQuery { after, ..NodesQuery::default() }));
-        let (lines, pages) = all_pages::<NodesAnswer>(&mut self.connect_with_token(), Duration::ZERO, page)?;
-        let notes = RegistryNotes::from_lines(&lines);
+        let (_, pages) = all_pages::<NodesAnswer>(&mut self.connect_with_token(), Duration::ZERO, page)?;
         let entries = pages.into_iter().flat_map(|page| page.nodes);
-        let entries = entries.filter(|it| !notes.of(it).stopped_cleanly && !it.is_second_address());
+        let entries = entries.filter(|it| !it.stopped_cleanly && !it.is_second_address());
         Ok(entries.filter(|it| it.role == Some(Role::Master) || it.server_id.is_none()).collect())
     }
 

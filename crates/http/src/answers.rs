@@ -1,6 +1,5 @@
 //! Converts the core's answers to HTTP responses. Service results are passed through byte for byte.
 
-use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::{Body, BroadcastAnswer, ErrorCode, JobTask, Json, Message, encode};
 use serde_json::json;
 
@@ -42,7 +41,7 @@ impl AnswerFormat {
             encode(message, &mut line);
             Response::new(JSON, line)
         };
-        match (self, message.body.bare()) {
+        match (self, &message.body) {
             (AnswerFormat::Rpc(id), Body::CallAnswer(answer)) => {
                 text(&[r#"{"result":"#, answer.result.as_str(), r#","error":null,"id":"#, id.as_str(), "}\n"])
             }
@@ -56,10 +55,7 @@ impl AnswerFormat {
             (AnswerFormat::LocalCall, Body::Error(error)) if error.code == ErrorCode::Failed => {
                 Response::json(&json!({ "error": error.detail, "success": false }))
             }
-            (_, Body::Error(error)) => match message.body.clone().take_extra() {
-                Some(ExtraKeys::CauseCodes(codes)) => Response::from((**error).clone()).with_cause(codes.cause()),
-                _ => (**error).clone().into(),
-            },
+            (_, Body::Error(error)) => (**error).clone().into(),
             (AnswerFormat::Broadcast, Body::BroadcastAnswer(answer)) => {
                 text(&[&broadcast(answer, view.wall.as_secs()), "\n"])
             }
@@ -99,7 +95,7 @@ pub(super) fn event(seq: Option<u64>, message: &Message) -> Vec<u8> {
 
 /// The query parameter and value that select the next page, if there is one.
 fn next_page(body: &Body) -> Option<(&'static str, String)> {
-    let (list, key, parameter) = match body.bare() {
+    let (list, key, parameter) = match body {
         Body::NodesAnswer(_) => ("NODES", "KEY", "after"),
         Body::KeysAnswer(_) => ("KEYS", "KEY", "after"),
         Body::JobsAnswer(_) | Body::RecordsAnswer(_) | Body::BatchAnswer(_) => ("JOBS", "JOB_ID", "after"),
@@ -118,9 +114,8 @@ fn next_page(body: &Body) -> Option<(&'static str, String)> {
     // Encode the page to find its last entry, because encoding truncates a page that is too long.
     let mut line = Vec::new();
     encode(&Message::plain(body.clone()), &mut line);
-    // Skip parsing if the end of the line shows that no page follows. This shortcut is not used if the answer has extra
-    // explanatory fields (`facts`), because they are encoded after `MORE`.
-    (list.is_empty() || line.ends_with(b"\"MORE\":true}\n") || !body.facts().is_empty()).then_some(())?;
+    // Skip parsing if the end of the line shows that no page follows.
+    (list.is_empty() || line.ends_with(b"\"MORE\":true}\n")).then_some(())?;
     let page: serde_json::Value = serde_json::from_slice(&line).ok()?;
     (page["MORE"] != false).then_some(())?;
     let last = if list.is_empty() { &page[key] } else { &page[list].as_array()?.last()?[key] };

@@ -37,9 +37,8 @@ pub(super) fn nodes(context: &mut RequestContext<'_>) -> HandlerResult {
     let paging = context.paging()?;
     let mut listing =
         NodeListing { paging, entries: vec![own], awaited: vec![], unreachable: vec![], complete_up_to: None };
-    let notes = node.registry_notes(now);
     for peer in node.registry(now) {
-        match notes.status_for_alerts(&peer) {
+        match peer.status_for_alerts() {
             Status::Left => {}
             Status::Unknown | Status::Timeout => listing.mark_unreachable(&peer, &peer.reason),
             Status::Alive => {

@@ -208,8 +208,12 @@ impl Response {
 }
 
 impl From<ErrorAnswer> for Response {
-    fn from(ErrorAnswer { code, detail, retry, .. }: ErrorAnswer) -> Response {
-        let body = Response::json(&json!({ "error": code.as_str(), "detail": detail, "retry": retry }));
+    fn from(ErrorAnswer { code, detail, retry, cause, .. }: ErrorAnswer) -> Response {
+        let mut error = json!({ "error": code.as_str(), "detail": detail, "retry": retry });
+        if let Some(cause) = cause {
+            error["cause"] = cause.as_str().into();
+        }
+        let body = Response::json(&error);
         let status = status_of(&code);
         Response { code: Some(code), ..body }.with_error_fields(status)
     }

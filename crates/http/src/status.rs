@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use mutirao_wire::node_notes::LoadField;
-use mutirao_wire::{Iso8601, Permille, Role, Score, Status};
+use mutirao_wire::{Iso8601, LoadField, Permille, Role, Score, Status};
 use serde_json::{Value, json};
 
 use super::answers::AnswerFormat;
@@ -161,8 +160,7 @@ pub(super) fn cluster(context: &mut RequestContext<'_>) -> HandlerResult {
     let requests = totals.requests.max(1) as f64;
     let total = counts.live() + counts.suspected + counts.dead;
     let peers = view.node.registry(view.now).into_iter().filter(|peer| peer.status == Status::Alive);
-    let notes = view.node.registry_notes(view.now);
-    let peers = peers.filter(|peer| notes.of(peer).has_reported(LoadField::Running));
+    let peers = peers.filter(|peer| peer.has_reported(LoadField::Running));
     let loads = peers.filter_map(|peer| Some((peer.key, peer.load?.running)));
     let running: Value =
         loads.chain([(view.node.identity().server_id.to_string(), view.node.load().load.running)]).collect();

@@ -355,9 +355,8 @@ mod tests {
         assert!(later.expires() > 1300 * DAY && later.id() == first.id());
         assert!(matches!(later, AnyClaims::Neighbour(claims) if claims.sandboxed && claims.name() == "rui"));
         let request = AdmissionRequest { proof: MemberProof::new("a", b"abc"), ..AdmissionRequest::default() };
-        let (refusal, cause) =
-            handle_request(&home, &json!(request), &[first.id().to_owned()], &|_, _| ()).unwrap_err();
-        assert_eq!([cause, mutirao_wire::message_text::admission_cause(None, &refusal.detail)], [Cause::Revoked; 2]);
+        let (_, cause) = handle_request(&home, &json!(request), &[first.id().to_owned()], &|_, _| ()).unwrap_err();
+        assert_eq!(cause, Cause::Revoked);
         assert_eq!(
             join(&home, "a", 2000 * DAY).err().unwrap().to_string(),
             "the lab has revoked this membership; joining again needs a new invitation"

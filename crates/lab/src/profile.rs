@@ -14,7 +14,7 @@ use mutirao_transport::blocking::BlockingStream;
 use mutirao_transport::blocking::http::{ResponseInfo, request};
 use mutirao_transport::tls::{ANY_MASTER, TrustStore, client_config};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::{Address, message_text, quote};
+use mutirao_wire::{Address, quote};
 use serde::{Deserialize, Serialize};
 
 use crate::admission::{AdmissionAnswer, AdmissionRequest};
@@ -237,9 +237,7 @@ fn post(
         200 => Ok(Ok(serde_json::from_value(json).ok().filter(is_valid).ok_or(
             "the master's response is invalid, so it was ignored; check that both machines run the same release",
         )?)),
-        401 if message_text::admission_cause(json["cause"].as_str(), &detail) == Cause::Revoked => {
-            Ok(Err(CredentialError::Revoked))
-        }
+        401 if json["cause"] == Cause::Revoked.as_str() => Ok(Err(CredentialError::Revoked)),
         401 => Ok(Err(CredentialError::Refused(detail))),
         status => Err(format!("the server returned HTTP {status}: {detail}"))?,
     }

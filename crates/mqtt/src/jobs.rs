@@ -362,7 +362,7 @@ fn search(node: &InProcessLink, after: Option<JobId>) {
 }
 
 fn watch(job: &JobId, node: &InProcessLink) {
-    let query = ResultQuery { job: JobRef::Id(job.clone()), wait: Some(MAX_WAIT), output: Watch::No };
+    let query = ResultQuery { job: JobRef::Id(job.clone()), wait: Some(MAX_WAIT), output: Watch::No, cursor: None };
     node.send(request(job.as_str(), Body::Result(Box::new(query))));
 }
 

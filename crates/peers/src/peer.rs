@@ -17,10 +17,9 @@ use std::time::Duration;
 
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::masters::{ExpectedMaster, Implementation, Participation};
-use mutirao_wire::node_notes::NodeNotes;
 use mutirao_wire::third_party::PeerLoad;
 use mutirao_wire::time::{Seconds, Time, micros};
-use mutirao_wire::{Address, Learnt, LoadReport, NodeEntry, Presence, Score, ServerId, Status};
+use mutirao_wire::{Address, Learnt, LoadField, LoadReport, NodeEntry, Presence, Score, ServerId, Status};
 
 use super::heartbeat::HeartbeatSender;
 use super::registry::{CapabilityProbes, LoadError};
@@ -269,10 +268,10 @@ impl RegistryPeer {
         }
     }
 
-    pub(crate) fn notes(&self) -> NodeNotes {
+    /// The values of the load that the peer has not reported.
+    fn unreported(&self) -> Vec<LoadField> {
         let is_known = self.last_seen.is_some() || self.presence.is_some();
-        let unreported = if is_known { self.load().unwrap_or_default().unreported() } else { Vec::new() };
-        NodeNotes { stopped_cleanly: self.status == Status::Left, unreported }
+        if is_known { self.load().unwrap_or_default().unreported() } else { Vec::new() }
     }
 
     /// When to forget the peer. Only discovered peers that are not ALIVE are forgotten.
@@ -323,6 +322,9 @@ impl RegistryPeer {
             score: load.and(rtt).map(|_| self.score()),
             learnt: self.learnt,
             reason: self.reason(timeout, now),
+            stopped_cleanly: self.status == Status::Left,
+            unreported: self.unreported(),
+            is_drained: false,
         }
     }
 

@@ -344,7 +344,7 @@ impl Registry {
             return;
         }
         let Some(rtt) = peer.heartbeat.on_answer(echo, now) else { return };
-        let HeartbeatAnswer { server_id, presence } = answer;
+        let HeartbeatAnswer { server_id, presence, .. } = answer;
         let address = peer.address.clone();
         // Some third-party programs echo the `SERVER_UUID` of the heartbeat they received. Do not mistake that for a
         // connection to this node itself.

@@ -34,7 +34,6 @@ use mutirao_group::{AgreementConfig, GroupStanding};
 use mutirao_loans::whole::LoanConfig;
 use mutirao_state_machine::{Config, ConfigError, FarmView, Identity, StoredGroup, StoredJob};
 use mutirao_store::Writer;
-use mutirao_wire::facts::Facts;
 use mutirao_wire::{DialectMemory, Event, LoadAnswer, NodeEntry};
 use ring::rand::{SecureRandom, SystemRandom};
 
@@ -192,9 +191,6 @@ pub trait Watcher {
     /// Like `agreement_is_used`, but also called if somebody has only asked who leads, or the leader has changed.
     #[doc(hidden)]
     fn leader_is_of_interest(&mut self) {}
-    /// Called before each `registry`, with the further keys of its entries.
-    #[doc(hidden)]
-    fn registry_notes(&mut self, _notes: mutirao_wire::node_notes::RegistryNotes) {}
     /// Called before each `registry` on a master, with the reason why no other master lends workers for the waiting
     /// jobs. `None` if there are no such jobs.
     #[doc(hidden)]
@@ -212,7 +208,7 @@ pub trait Watcher {
     /// Replaces [`Watcher::event`] for a lost quorum and, if the watcher is live, for all other events except job
     /// completions. `entry` adds the names of the nodes.
     #[doc(hidden)]
-    fn named_event(&mut self, event: &Event, _entry: (mutirao_wire::HistoryEntry, Facts)) {
+    fn named_event(&mut self, event: &Event, _entry: mutirao_wire::HistoryEntry) {
         self.event(event);
     }
     /// Reports an event.

@@ -274,12 +274,11 @@ fn add_node(page: &mut MetricsPage, node: CoreView<'_>, statistics: &Statistics,
     page.scalar("load_saturated", "1 if this node is overloaded.", Gauge(load.saturated.into()));
     page.scalar("heartbeats", "Heartbeats answered.", Counter(statistics.heartbeats));
     let registry = node.registry(now);
-    let notes = node.registry_notes(now);
     // Alert rules watch TIMEOUT, so a peer that has stopped cleanly stays LEFT here.
     let peers =
         page.metric("peers", "Nodes in the registry. One that has stopped cleanly stays LEFT, and raises no alert.");
     for status in Status::ALL {
-        let count = registry.iter().filter(|peer| notes.status_for_alerts(peer) == status).count();
+        let count = registry.iter().filter(|peer| peer.status_for_alerts() == status).count();
         peers.add(&[("status", status.as_str())], Gauge(count as u64));
     }
 }

@@ -13,7 +13,7 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::setup::{PYTHON_PREFIX, PYTHONS_FOUND, describes_python};
+use mutirao_wire::setup::{PYTHON_PREFIX, describes_python};
 use mutirao_wire::software::SoftwareAdvice;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Needs, ServerId, conda, is_shell, quote};
@@ -103,7 +103,7 @@ pub fn why_unmet(farm: &Farm, needs: &Needs) -> (Cause, String) {
     };
     let kinds = SortedSet::from_iter(farm.workers().filter_map(of_worker));
     let kinds = Vec::from_iter(kinds.into_iter().take(MAX_LISTED_PLATFORMS)).join(", ");
-    (cause, format!("{PYTHONS_FOUND}{})", if kinds.is_empty() { "no Python 3.9 or later" } else { &kinds }))
+    (cause, format!(" (the workers have: {})", if kinds.is_empty() { "no Python 3.9 or later" } else { &kinds }))
 }
 
 /// Compares the local Python versions with those of offered workers.

@@ -22,7 +22,7 @@ use mutirao_queue::queue::QueueNotice;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Config, Effect, Identity, JobNumber, LinkId, Outcome, Output, QueueConfig};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::{Attempt, Body, Durability, JobOrder, JobRef, JobStatus, ServerId, Watch, decode, message_text};
+use mutirao_wire::{Attempt, Body, Durability, JobOrder, JobRef, JobStatus, ServerId, Watch, decode};
 use serde_json::{Value, json};
 
 use super::*;
@@ -96,13 +96,9 @@ impl Bench {
             Body::WorkerAlive(alive) => self.farm.on_alive(reply, [127, 0, 0, 1].into(), *alive, None, now),
             Body::Submit(job) => _ = self.queue.submit_with(*job, None, now).unwrap(),
             Body::SubmitWith(job) => _ = self.queue.submit_with(job.submit, Some(&job.options), now).unwrap(),
-            Body::Cancel(job) => self.queue.cancel(self.queue.find(&job).unwrap(), now).unwrap(),
+            Body::Cancel(cancel) => self.queue.cancel(self.queue.find(&cancel.job).unwrap(), now).unwrap(),
             Body::WorkerStatus(status) => {
-                let cause = match line["CAUSE"].as_str() {
-                    Some("OUT_OF_MEMORY") => Cause::OutOfMemory,
-                    Some("NO_DATASET") => Cause::NoDataset,
-                    _ => message_text::status_cause(&status),
-                };
+                let cause = status.cause.unwrap_or_default();
                 let finished = self.farm.on_status(reply, *status, cause, now).unwrap();
                 self.record(finished, cause);
             }

@@ -1,6 +1,4 @@
 //! Turns each [`WaitReason`] into a sentence and a cause code, for `why`, the progress line and the dashboard.
-//!
-//! Earlier releases recognise the cause by the first words of these sentences: see `wire/message_text`.
 
 use mutirao_conventions::own_workers::TRUST_HINT;
 use mutirao_farm::farm::ServiceWorkerCounts;
@@ -108,9 +106,7 @@ impl Matcher<'_> {
                 let (exact, pythons) = why_unmet(self.farm, needs);
                 cause = exact;
                 let gpus = self.why_no_gpu(needs).map(|why| format!("; {why}")).unwrap_or_default();
-                &format!(
-                    "{no_worker} can run it, because none that offers `{service}` has what it needs: {needs}{pythons}{gpus}"
-                )
+                &format!("{no_worker} has the required resources: {needs}{pythons}{gpus}")
             }
             NeedsUnavailable => {
                 "the workers that could run it are disconnected, draining, quarantined or promised to other masters"

@@ -234,13 +234,14 @@ impl NativeHost {
             NetworkEvent::Refused { conn, reason } => {
                 if let Some(link) = called(conn) {
                     self.connecting.remove(&link);
-                    self.handle_input(Input::LinkRefused { link, reason: reason.to_owned() }, context);
+                    let is_port_closed = matches!(reason, crate::network::PORT_CLOSED);
+                    self.handle_input(Input::LinkRefused { link, reason: reason.to_owned(), is_port_closed }, context);
                 }
             }
             NetworkEvent::Accepted { conn, from: peer } => {
                 let link = LinkId(self.next_accepted * 2);
                 self.next_accepted += 1;
-                let session = Session::accepted().with_causes();
+                let session = Session::accepted();
                 self.links.insert(link, HostLink { conn, session, peer, is_known_to_core: false, unread: Vec::new() });
             }
             NetworkEvent::Bytes { conn, bytes } => {
@@ -328,7 +329,7 @@ impl NativeHost {
                 self.handle_input(Input::Neighbour(link, Box::new(grant)), context);
             }
         }
-        self.observations.push(NodeObservation::Received { link, from, body: message.body.bare().clone() });
+        self.observations.push(NodeObservation::Received { link, from, body: message.body.clone() });
         let turn = self.links.get_mut(&link).and_then(|entry| entry.session.take_turn(&message));
         let input = match turn {
             Some(turn) => Input::Request { link, turn, message },
@@ -415,8 +416,7 @@ impl NativeHost {
         write: impl FnOnce(&mut Session, &mut Vec<u8>),
     ) {
         let Some(entry) = self.links.get_mut(&link) else { return };
-        let sent =
-            message.map(|message| NodeObservation::Sent { link, to: entry.peer, body: message.body.bare().clone() });
+        let sent = message.map(|message| NodeObservation::Sent { link, to: entry.peer, body: message.body.clone() });
         self.observations.extend(sent);
         let mut bytes = Vec::new();
         write(&mut entry.session, &mut bytes);

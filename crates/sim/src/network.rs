@@ -34,6 +34,9 @@ pub(super) enum UdpPort {
     Gossip,
 }
 
+/// The reason of [`NetworkEvent::Refused`] if the other host is down.
+pub(crate) const PORT_CLOSED: &str = "connection refused";
+
 /// An event that the network delivers to a machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum NetworkEvent {
@@ -261,7 +264,7 @@ impl SimNetwork {
                 }
                 if !self.up.contains(&server) {
                     c.settled = true;
-                    return Some((client, NetworkEvent::Refused { conn, reason: "connection refused" }));
+                    return Some((client, NetworkEvent::Refused { conn, reason: PORT_CLOSED }));
                 }
                 c.accepted = true;
                 c.is_open[1] = true;
@@ -518,7 +521,7 @@ mod tests {
         let mut network = SimNetwork::new(&Plan::draw(1));
         let timeout = Duration::from_secs(5);
         let conn = network.connect(0, 1, timeout, Time::ZERO);
-        let refused = (0, NetworkEvent::Refused { conn, reason: "connection refused" });
+        let refused = (0, NetworkEvent::Refused { conn, reason: PORT_CLOSED });
         assert_eq!(drain(&mut network), [refused]);
         network.host_up(1);
         network.cut(1, 0);

@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{FULL_MESH_LIMIT, LinkId};
-use mutirao_wire::message_text::for_display;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, EventKind, Learnt, NodeEntry, Status};
 
@@ -123,7 +122,7 @@ impl Oracle for RegistryOracle {
         for observation in observations {
             let lost = match observation {
                 NodeObservation::Event(event)
-                    if is_large || (event.kind == EventKind::PeerTimeout && for_display::is_from_gossip(event)) =>
+                    if is_large || (event.kind == EventKind::PeerTimeout && event.facts.is_from_gossip) =>
                 {
                     event.kind == EventKind::PeerTimeout
                 }

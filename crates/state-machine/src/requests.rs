@@ -8,7 +8,6 @@
 use std::time::Duration;
 
 use mutirao_sorted::{SliceOrder, SortedMap};
-use mutirao_wire::message_text;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Message, RequestId};
 
@@ -19,8 +18,10 @@ use super::{LinkId, Output};
 #[derive(Debug)]
 pub enum LinkEvent {
     Opened,
-    /// It was refused or has ended, for this reason.
+    /// It could not be opened or has ended, for this reason.
     Closed(String),
+    /// It could not be opened, because nothing listens at the address.
+    PortClosed(String),
     Message(Message),
 }
 use crate::contract::{Effect, Outbox, StateMachine};
@@ -204,6 +205,7 @@ impl<P> RequestTracker<P> {
     pub fn on_link(&mut self, link: LinkId, event: LinkEvent, now: Time) {
         match event {
             LinkEvent::Opened => self.on_opened(link),
+            LinkEvent::PortClosed(reason) => self.on_port_closed(link, &reason, now),
             LinkEvent::Closed(reason) => self.on_closed(link, &reason, now),
             LinkEvent::Message(message) => _ = self.on_answer(link, message, now),
         }
@@ -257,8 +259,14 @@ impl<P> RequestTracker<P> {
         }
     }
 
-    /// Handles the closing of any link, or its failure to open. A refused connection is recognised by `reason`, for
-    /// which the event loop uses the same text on every platform.
+    /// Handles a link that could not be opened because nothing listens at its address.
+    pub fn on_port_closed(&mut self, link: LinkId, reason: &str, now: Time) {
+        if let Some(connection) = self.connections.remove(&link) {
+            self.retry_or_fail(connection, RequestFailure::Refused, reason, now);
+        }
+    }
+
+    /// Handles the closing of any link, or any other failure to open it.
     pub fn on_closed(&mut self, link: LinkId, reason: &str, now: Time) {
         let mut lost: Vec<_> = self.on_other_links.extract_if(.., |(on, ..)| *on == link).map(|it| it.1).collect();
         lost.order_by(|one, other| one.message.id.cmp(&other.message.id));
@@ -266,11 +274,7 @@ impl<P> RequestTracker<P> {
             self.fail(request, RequestFailure::Failed, reason);
         }
         let Some(connection) = self.connections.remove(&link) else { return };
-        let failure = match connection.is_open {
-            true => RequestFailure::Disconnected,
-            false if message_text::is_connection_refused(reason) => RequestFailure::Refused,
-            false => RequestFailure::Failed,
-        };
+        let failure = if connection.is_open { RequestFailure::Disconnected } else { RequestFailure::Failed };
         self.retry_or_fail(connection, failure, reason, now);
     }
 
@@ -400,11 +404,13 @@ mod tests {
 
     #[test]
     fn only_a_closed_port_counts_as_a_refusal() {
-        for (reason, failure) in
-            [("a:1: connection refused", RequestFailure::Refused), ("a:1: timed out", RequestFailure::Failed)]
-        {
+        let reason = || "a:1: connection refused".to_owned();
+        for (event, failure) in [
+            (LinkEvent::PortClosed(reason()), RequestFailure::Refused),
+            (LinkEvent::Closed(reason()), RequestFailure::Failed),
+        ] {
             let (mut requests, link) = tracker_with_requests(RequestPolicy::SHARED, 1);
-            requests.on_closed(link, reason, Time::ZERO);
+            requests.on_link(link, event, Time::ZERO);
             assert_eq!(take(&mut requests).outcomes, [(0, Err(failure))]);
         }
     }

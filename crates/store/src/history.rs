@@ -17,6 +17,7 @@ use crossbeam_channel::{Receiver, unbounded};
 use mutirao_os::create_dir;
 use mutirao_queue::history::{HistoryRecord, HistoryRecords, RINGS, RecordPayload};
 use mutirao_state_machine::JobNumber;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::guests::GuestView;
 use mutirao_wire::incident::IncidentKind;
 use mutirao_wire::{EventKind, JobStatus, LoanId, ServerId, ServiceName};
@@ -34,6 +35,9 @@ const GUEST: &str = "GUEST";
 /// The fields of a stored line: sequence number, milliseconds since 1970, state, node id, node name, text, the loan or
 /// service of an event (or the owner of a job), and the job.
 type HistoryLine<S> = (u64, i64, S, Option<S>, Option<S>, S, Option<S>, Option<(u64, S, S, u32, u64)>);
+
+/// The line of an event: the usual items, and its facts.
+type EventLine<S> = (HistoryLine<S>, S);
 
 /// Writes the history on its own thread. Dropping it writes what is queued, waiting at most half a second.
 ///
@@ -155,7 +159,13 @@ impl RingLog {
         let line = decrypt_line(&self.cipher, self.ring, line)?;
         let line = str::from_utf8(&line).ok()?.strip_suffix('\n')?.split_once(' ');
         let (_, json) = line.filter(|(sum, json)| u32::from_str_radix(sum, 16) == Ok(self.checksum(json)))?;
-        let (seq, at, state, node, name, text, loan, job): HistoryLine<String> = serde_json::from_str(json).ok()?;
+        let (line, facts) = if json.starts_with("[[") {
+            let (line, facts): EventLine<String> = serde_json::from_str(json).ok()?;
+            (line, Facts::parse(&facts).map(Box::new))
+        } else {
+            (serde_json::from_str(json).ok()?, None)
+        };
+        let (seq, at, state, node, name, text, loan, job) = line;
         let payload = match job {
             Some((number, service, method, attempt, took_ms)) => {
                 let number = JobNumber(number);
@@ -167,11 +177,9 @@ impl RingLog {
             None if state == GUEST => RecordPayload::Guest(Box::new(GuestView::parse(&loan?)?)),
             None => match IncidentKind::parse(&state) {
                 Some(kind) => RecordPayload::Incident { kind, app: ServiceName::new(loan?)? },
-                None => RecordPayload::Event {
-                    kind: EventKind::parse(&state)?,
-                    loan: loan.and_then(LoanId::new),
-                    facts: None,
-                },
+                None => {
+                    RecordPayload::Event { kind: EventKind::parse(&state)?, loan: loan.and_then(LoanId::new), facts }
+                }
             },
         };
         let at = at.saturating_sub(epoch);
@@ -194,7 +202,11 @@ impl RingLog {
             };
             let node = node.as_ref().map(ServerId::as_str);
             let line: HistoryLine<&str> = (*seq, at + epoch, state, node, name.as_deref(), text, loan, job);
-            let json = serde_json::to_string(&line).expect("numbers and strings are JSON");
+            let json = match payload {
+                RecordPayload::Event { facts: Some(facts), .. } => serde_json::to_string(&(line, facts.to_text())),
+                _ => serde_json::to_string(&line),
+            };
+            let json = json.expect("numbers and strings are JSON");
             let line = format!("{:08x} {json}\n", self.checksum(&json));
             self.unwritten.push(encrypt_line(&self.cipher, self.ring, line.into_bytes()));
         }

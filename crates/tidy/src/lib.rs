@@ -445,7 +445,14 @@ const MESSAGE_NAMES: [&str; 8] =
 
 /// The code that may parse message text: a path prefix, and a substring of the line.
 const MESSAGE_PARSERS: &[(&str, &str)] = &[
-    ("crates/wire/src/message_text/", ""),
+    // These read stored records that have no code or facts.
+    ("crates/queue/src/history/implied_facts.rs", ""),
+    ("crates/queue/src/queue/job.rs", "=> Cause::"),
+    // These only shorten a sentence for display, or put a name into it.
+    ("crates/wire/src/log_text.rs", ""),
+    ("crates/dashboard/src/terminal_events.rs", "idle"),
+    ("crates/dashboard/src/terminal_events.rs", "rsplit_once"),
+    ("crates/queue/src/history/page.rs", "this node "),
     // These modules parse the output of other programs.
     ("crates/classroom/", ""),
     ("crates/worker/src/course.rs", ""),
@@ -508,14 +515,13 @@ fn no_message_parsing(source: &SourceFile) -> Vec<String> {
 }
 
 #[test]
-fn only_one_module_parses_message_text() {
+fn no_decision_depends_on_message_text() {
     let file = "crates/core/src/node.rs";
     let bad = [
         (file, "if error.detail.ends_with(SLOTS_BUSY) {"),
         (file, "#[cfg(test)]\nmod tests;\nif text.contains(\"no worker offers\") {"),
         (file, "if error.to_string() == REVOKED {"),
     ];
-    let good =
-        [(file, "key.starts_with(PREFIX) && cause == Cause::Busy"), ("crates/wire/src/message_text/mod.rs", bad[0].1)];
+    let good = [(file, "key.starts_with(PREFIX) && cause == Cause::Busy"), ("crates/wire/src/log_text.rs", bad[0].1)];
     assert_rule_holds(no_message_parsing, &["src", "crates"], &bad, &good);
 }

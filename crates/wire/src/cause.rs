@@ -1,15 +1,13 @@
 //! Machine-readable cause codes that accompany message texts. The text is for users; programs decide by the code.
 //!
-//! The code that writes a message text also sets its cause. If a received line has no cause, [`crate::message_text`]
-//! derives it from the text.
-//!
-//! Most message structs are part of the library's public API, so they cannot gain fields. A node therefore wraps them
-//! in [`Body::Explained`], and a client reads the extra keys with [`CauseCodes::from_answer`]. Users of the library
-//! never see that variant.
+//! The code that writes a message text also states its cause. A message without one has the cause [`Cause::Other`].
 
-use crate::declaration::declare::{FieldValue, MessageText, Sparse, declare, words};
-use crate::needs::WorkerResources;
-use crate::{BatchView, Body, JobRecord, Message, decode, encode, message_text};
+use crate::MAX_LINE_BYTES;
+use crate::declaration::declare::{Declared, MessageText, Sparse, codec, declare, words};
+use crate::declaration::schema::Schema;
+
+/// The bytes that must be free in a line for cause codes to include `UNMET`.
+const UNMET_RESERVE: usize = 1024;
 
 words! {
     /// Why a request or job was refused, failed or is waiting.
@@ -100,6 +98,10 @@ words! {
         HasPlainInputs = "HAS_PLAIN_INPUTS",
         /// This machine's membership of a lab, or its token, is revoked.
         Revoked = "REVOKED",
+        /// The node serves the request only over TLS.
+        TlsOnly = "TLS_ONLY",
+        /// The node is a worker without the secret, so it cannot check any token.
+        NoSecret = "NO_SECRET",
 
         /// The program of an app instance cannot be started.
         CannotStart = "CANNOT_START",
@@ -130,11 +132,11 @@ declare! {
     /// The machine-readable codes that accompany a message text.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct CauseCodes {
-        /// `CAUSE`: the code for the message text. Earlier releases omit it.
+        /// `CAUSE`: the code for the message text.
         pub stated: Option<Cause> = "CAUSE",
         /// `HELP`: for a job that is waiting for a worker, codes for whether other masters can provide one.
         pub help: Vec<Cause> = "HELP" as Sparse,
-        /// `EXACT_CAUSE`: the precise code, if `CAUSE` has to hold a more general one that earlier releases know.
+        /// `EXACT_CAUSE`: the precise code, if `CAUSE` holds a more general one.
         pub exact: Option<Cause> = "EXACT_CAUSE",
         /// `UNMET`: the needs of a job that no worker can satisfy.
         pub unmet: Option<String> = "UNMET" as MessageText<256>,
@@ -142,39 +144,6 @@ declare! {
 }
 
 impl CauseCodes {
-    /// The cause codes of a job answer or an error, from any release. `body` is the decoded `line`.
-    pub fn from_answer(line: &str, body: &Body) -> CauseCodes {
-        match body {
-            Body::JobAnswer(answer) => CauseCodes::from_job(line, &answer.job),
-            Body::Error(error) => {
-                CauseCodes::from_line(line).unwrap_or_else(|| message_text::error_cause(error).into())
-            }
-            _ => CauseCodes::default(),
-        }
-    }
-
-    /// The cause codes of a job that was extracted from its answer `line`. The line is parsed only if the job has a
-    /// `REASON`.
-    pub fn from_job(line: &str, job: &crate::JobView) -> CauseCodes {
-        if job.reason.is_none() {
-            return CauseCodes::default();
-        }
-        CauseCodes::from_line(line).unwrap_or_else(|| message_text::job_causes(job))
-    }
-
-    pub(crate) fn from_line(line: &str) -> Option<CauseCodes> {
-        CauseCodes::read_json(line).filter(|codes| codes.stated.is_some())
-    }
-
-    /// Rewords the reason why a job waits, for display. Masters cannot change the reason's first clause, because
-    /// earlier releases parse it, so a clearer clause is built here from the cause codes.
-    pub fn reword(&self, reason: &str) -> String {
-        let (Cause::NeedsUnmet, Some(needs)) = (self.cause(), &self.unmet) else { return reason.to_owned() };
-        let scope = if self.help.contains(&Cause::MayBorrow) { " of this master" } else { "" };
-        let rest = &reason[message_text::for_display::before(reason, "; ").len()..];
-        format!("waits: no worker{scope} has the required resources: {needs}{rest}")
-    }
-
     /// The most specific known cause.
     pub fn cause(&self) -> Cause {
         self.exact.filter(|exact| *exact != Cause::Other).or(self.stated).unwrap_or_default()
@@ -187,100 +156,64 @@ impl From<Cause> for CauseCodes {
     }
 }
 
-/// Additional JSON keys that a [`Body::Explained`] attaches to a message whose public struct has no fields for them.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum ExtraKeys {
-    /// The cause of a failed attempt, a job's state or an error.
-    CauseCodes(CauseCodes),
-    /// `FACTS`. The message inside may have extra keys of its own.
-    Facts(Vec<crate::facts::Facts>),
-    /// `JOB_ID` of an event.
-    Job(crate::JobId),
-    /// The sender of a `CANCEL`.
-    Sender(crate::batch_names::CancelledBy),
-    /// The output cursor in a `RESULT`.
-    Cursor(crate::output_cursor::OutputCursor),
-    /// `LOAN_ID` of an event.
-    Loan(crate::LoanId),
-    /// The resources (`HAS`) of each worker in a page, in page order.
-    Resources(Vec<Option<WorkerResources>>),
-    /// The further keys of the entries in a page of `NODES`.
-    Nodes(crate::node_notes::RegistryNotes),
-    /// Advice that accompanies the explanation of a job.
-    Advice(crate::software::SoftwareAdvice),
-    /// The non-voting peers in the answer to `ELECT`.
-    NonVoters(crate::non_voters::NonVoters),
-    /// Details from a heartbeat answer that lacks the fields in which a native node describes itself.
-    Heartbeat(crate::third_party::HeartbeatDetails),
-}
-
-#[doc(hidden)]
-impl Body {
-    /// Attaches extra keys to this message.
-    pub fn with(self, extra: ExtraKeys) -> Body {
-        Body::Explained(Box::new((self, extra)))
-    }
-
-    /// Attaches a cause to this message.
-    pub fn with_cause(self, codes: impl Into<CauseCodes>) -> Body {
-        self.with(ExtraKeys::CauseCodes(codes.into()))
-    }
-
-    /// This message without its extra keys.
-    #[inline]
-    pub fn bare(&self) -> &Body {
-        if let Body::Explained(explained) = self { explained.0.bare() } else { self }
-    }
-
-    /// Removes all extra keys, and returns those that were attached last.
-    #[inline]
-    pub fn take_extra(&mut self) -> Option<ExtraKeys> {
-        let Body::Explained(explained) = self else { return None };
-        let extra = explained.1.clone();
-        *self = explained.0.bare().clone();
-        Some(extra)
-    }
-}
-
-impl JobRecord {
-    /// The cause codes for the job's reason, from a master of any release.
-    #[doc(hidden)]
-    pub fn cause_codes(&self) -> CauseCodes {
-        if self.sent_codes.stated.is_some() { self.sent_codes.clone() } else { message_text::job_causes(&self.view) }
-    }
-}
-
-impl BatchView {
-    /// Why jobs of this batch are held back, from a master of any release. `None` if no job is held.
-    #[doc(hidden)]
-    pub fn cause(&self) -> Option<Cause> {
-        self.sent_cause.or_else(|| self.held.as_deref().map(message_text::delay_cause))
-    }
-}
-
-/// Adds the missing cause codes to an answer from an earlier release, for clients in other languages. The result ends
-/// with a newline. `None` if no key is missing.
-pub fn upgrade_legacy_answer(line: &str) -> Option<Vec<u8>> {
-    // A substring search is safe, because inside a JSON string the quotes around `REASON` would be escaped.
-    if !line.contains("\"REASON\":") || CauseCodes::from_line(line).is_some() {
-        return None;
-    }
-    let Message { id, mut body } = decode(line.as_bytes()).ok()?;
-    match &mut body {
-        Body::JobAnswer(answer) if answer.job.reason.is_some() => {
-            let codes = message_text::job_causes(&answer.job);
-            body = body.with_cause(codes);
+codec! {
+    /// The codes at the end of a line, whose text has left room only for `CAUSE`. Invalid codes count as absent.
+    TrailingCodes for CauseCodes {
+        schema(Schema::Flat(CauseCodes::FIELDS))
+        read(parts, _) { Ok(CauseCodes::read(parts).unwrap_or_default()) }
+        write(codes, _, object) {
+            if codes.unmet.is_some() && object.length() > MAX_LINE_BYTES - UNMET_RESERVE {
+                return object.flatten(&CauseCodes { unmet: None, ..codes.clone() });
+            }
+            object.flatten(codes)
         }
-        Body::WorkersAnswer(page) if !line.contains("\"HAS\":") => {
-            let resources = page.workers.iter().map(message_text::resources_of).collect();
-            body = body.with(ExtraKeys::Resources(resources));
-        }
-        Body::RecordsAnswer(page) if !line.contains("\"CAUSE\":") => {
-            page.jobs.iter_mut().for_each(|job| job.sent_codes = job.cause_codes());
-        }
-        _ => return None,
     }
-    let mut upgraded = Vec::new();
-    encode(&Message { id, body }, &mut upgraded);
-    Some(upgraded)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::{Body, Message, WorkerStatus, decode, encode};
+
+    fn status_of(line: &[u8]) -> WorkerStatus {
+        let Body::WorkerStatus(status) = decode(line).unwrap().body else { panic!("no status") };
+        *status
+    }
+
+    fn failure(detail: &str, cause: &Value) -> WorkerStatus {
+        let line =
+            json!({"STATUS": "NOK", "TASK": "JOB", "JOB_ID": "a-1-1", "ATTEMPT": 1, "DETAIL": detail, "CAUSE": cause});
+        status_of(line.to_string().as_bytes())
+    }
+
+    #[test]
+    fn only_the_code_decides_and_a_strange_one_loses_no_result() {
+        for detail in ["the worker is draining", "all 4 slots are busy", "the setup has failed: x"] {
+            for (code, cause) in [
+                (json!(null), None),
+                (json!(7), None),
+                (json!("OF_A_LATER_RELEASE"), Some(Cause::Other)),
+                (json!("RAISED"), Some(Cause::Raised)),
+            ] {
+                assert_eq!(failure(detail, &code).cause, cause, "{detail}, {code}");
+            }
+        }
+    }
+
+    #[test]
+    fn each_cause_fits_after_the_longest_message_and_is_in_the_manual() {
+        let manual =
+            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/protocol/causes.md")).unwrap();
+        let longest = failure(&"x".repeat(MAX_LINE_BYTES), &Value::Null);
+        for cause in Cause::ALL {
+            let status = WorkerStatus { cause: Some(cause), ..longest.clone() };
+            let mut line = Vec::new();
+            encode(&Message::plain(Body::WorkerStatus(Box::new(status))), &mut line);
+            assert!(line.len() <= MAX_LINE_BYTES);
+            assert_eq!(status_of(line.trim_ascii_end()).cause, Some(cause));
+            assert!(manual.contains(&format!("`{}`", cause.as_str())), "{cause:?}");
+        }
+    }
 }

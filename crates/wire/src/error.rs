@@ -1,5 +1,6 @@
 //! Error answers and their codes.
 
+use crate::cause::Cause;
 use crate::{MAX_QUOTE, quote};
 
 /// The length to which another program's error code is shortened for display.
@@ -20,13 +21,21 @@ pub struct ErrorAnswer {
     pub detail: String,
     /// `RETRY`: whether the same request may succeed later.
     pub retry: bool,
+    /// `CAUSE`: stated if `ERROR` alone does not tell the client what to do.
+    pub cause: Option<Cause>,
 }
 
 impl ErrorAnswer {
     /// Creates an error answer, deriving `RETRY` from the code.
     pub fn new(task: impl Into<String>, code: ErrorCode, detail: impl Into<String>) -> ErrorAnswer {
         let retry = code.retry();
-        ErrorAnswer { task: task.into(), code, detail: detail.into(), retry }
+        ErrorAnswer { task: task.into(), code, detail: detail.into(), retry, cause: None }
+    }
+
+    /// States the cause.
+    #[doc(hidden)]
+    pub fn with_cause(self, cause: Cause) -> ErrorAnswer {
+        ErrorAnswer { cause: Some(cause), ..self }
     }
 
     /// The code and the sentence on one short line, for logs. A third-party program may send neither.

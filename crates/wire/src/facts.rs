@@ -1,67 +1,64 @@
 //! Defines *facts*: the values that the text of an event or list entry mentions, such as a lender's name. They are sent
 //! as data, so that displays need not parse the text.
 //!
-//! Structs in the library's public API cannot gain fields, so a message carries the facts in a separate list, `FACTS`.
-//! Each item names the entry that it describes. If an entry has no item, [`for_display`] parses its text instead.
+//! In memory, an entry holds its facts. On the wire they follow the entries in a separate list, `FACTS`, whose items
+//! name the entry that they describe.
 
-use crate::cause::ExtraKeys;
-use crate::declaration::declare::{MAX_TEXT_BYTES, MessageText, Sparse, declare, maybe, sized};
-use crate::declaration::parts::JsonParts;
-use crate::message_text::for_display;
-use crate::needs::WorkerResources;
-use crate::{Body, HistoryEntry, LoanView, NodeEntry, WorkerView};
+use crate::declaration::declare::{
+    Codec, FieldValue, MAX_TEXT_BYTES, MessageText, PAGE_END_RESERVE, PlainCodec, Sparse, codec, declare, maybe, sized,
+};
+use crate::declaration::parts::{FieldError, JsonParts};
+use crate::declaration::schema::Schema;
+use crate::encode::ObjectWriter;
+use crate::{HistoryEntry, LoanView, MAX_LINE_BYTES, NodeEntry, WorkerView};
+
+/// The bytes of an empty `FACTS` list, with its key.
+const LIST_BYTES: usize = r#","FACTS":[]"#.len();
 
 declare! {
-    /// The facts about one event or list entry. `docs/protocol/causes.md` says which entries have which.
-    #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-    pub struct Facts {
-        /// Identifies the entry that these facts describe, by its `SEQ`, `WORKER_UUID`, `LOAN_ID` or `KEY`.
-        pub of: String = "OF",
-        /// The name of the node that an event is about.
-        pub name: Option<String> = "NAME" as MessageText<256>,
-        /// The name of the native master that the reporting worker joined.
-        pub master: Option<String> = "MASTER_NAME" as MessageText<256>,
-        /// The lender, unless it is the reporting master.
-        pub lender: Option<String> = "LENDER" as MessageText<256>,
-        /// The borrower, unless it is the reporting master.
-        pub borrower: Option<String> = "BORROWER" as MessageText<256>,
-        /// The number of workers requested or promised.
-        pub workers: Option<u32> = "COUNT",
-        /// The leader's term.
-        pub term: Option<u64> = "TERM",
-        /// The names of the missing voters.
-        pub missing: Vec<String> = "MISSING" as Sparse,
-        /// A new member recorded the event before it had the ledger, which holds the members' names. It records the
-        /// event again once it has them.
-        pub is_preliminary: bool = "PRELIMINARY" as Sparse,
-        /// The reporting master founded the group.
-        pub is_founder: bool = "FOUNDER" as Sparse,
-        /// An administrator has drained the master.
-        pub is_drained: bool = "DRAINED" as Sparse,
-        /// The host of a worker without a name.
-        pub host: Option<String> = "HOST",
-        /// Why a worker is not lent.
-        pub not_lent: Option<String> = "NOT_LENT" as MessageText<MAX_TEXT_BYTES>,
-        /// A worker's resources, as tables show them.
-        pub resources: Option<String> = "RESOURCES",
-        /// The part of the entry's text that gives the reason.
-        pub why: Option<String> = "WHY" as MessageText<MAX_TEXT_BYTES>,
-    }
-
-    /// The part of an entry in the answer to `WORKERS` for which the published [`WorkerView`] has no field.
-    #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-    pub struct ListedResources {
-        /// The worker's resources, if it reports any.
-        pub resources: Option<WorkerResources> = "HAS",
-    }
+/// The facts about one event or list entry. `docs/protocol/causes.md` says which entries have which.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Facts {
+    /// Identifies the entry that these facts describe, by its `SEQ`, `WORKER_UUID`, `LOAN_ID` or `KEY`. Facts without
+    /// it are not sent.
+    pub of: String = "OF",
+    /// The name of the node that an event is about.
+    pub name: Option<String> = "NAME" as MessageText<256>,
+    /// The name of the native master that the reporting worker joined.
+    pub master: Option<String> = "MASTER_NAME" as MessageText<256>,
+    /// The lender, unless it is the reporting master.
+    pub lender: Option<String> = "LENDER" as MessageText<256>,
+    /// The borrower, unless it is the reporting master.
+    pub borrower: Option<String> = "BORROWER" as MessageText<256>,
+    /// The number of workers requested or promised.
+    pub workers: Option<u32> = "COUNT",
+    /// The leader's term.
+    pub term: Option<u64> = "TERM",
+    /// The names of the missing voters.
+    pub missing: Vec<String> = "MISSING" as Sparse,
+    /// A new member recorded the event before it had the ledger, which holds the members' names. It records the
+    /// event again once it has them.
+    pub is_preliminary: bool = "PRELIMINARY" as Sparse,
+    /// The reporting master founded the group.
+    pub is_founder: bool = "FOUNDER" as Sparse,
+    /// An administrator has drained the master.
+    pub is_drained: bool = "DRAINED" as Sparse,
+    /// The event about a peer comes from gossip, and not from the node's own heartbeats.
+    pub is_from_gossip: bool = "BY_GOSSIP" as Sparse,
+    /// The event is about a neighbour that connects to this master, and not about a peer.
+    pub is_about_neighbour: bool = "NEIGHBOUR" as Sparse,
+    /// The event only stands for this many similar ones, which were left out.
+    pub omitted: Option<u64> = "OMITTED",
+    /// The host of a worker without a name.
+    pub host: Option<String> = "HOST",
+    /// Why a worker is not lent.
+    pub not_lent: Option<String> = "NOT_LENT" as MessageText<MAX_TEXT_BYTES>,
+    /// A worker's resources, as tables show them.
+    pub resources: Option<String> = "RESOURCES",
+    /// The part of the entry's text that gives the reason.
+    pub why: Option<String> = "WHY" as MessageText<MAX_TEXT_BYTES>,
 }
 
-impl ListedResources {
-    /// The resources of each worker in one page of the answer to `WORKERS`, in order. Empty if they are invalid.
-    pub fn from_line(line: &str) -> Vec<Option<WorkerResources>> {
-        let read = || maybe::<Vec<ListedResources>>(&JsonParts::read(line).ok()?, "WORKERS").ok()?;
-        read().into_iter().flatten().map(|listed| listed.resources).collect()
-    }
 }
 
 /// An event's sentence with its facts.
@@ -102,67 +99,133 @@ impl Facts {
         EventDetail { text, facts: Box::new(self) }
     }
 
-    /// Collects the `FACTS` from all pages of an answer, given one line per page. An invalid list is ignored.
-    pub fn from_lines(lines: &[impl AsRef<str>]) -> Vec<Facts> {
-        let read = |line: &str| maybe::<Vec<Facts>>(&JsonParts::read(line).ok()?, "FACTS").ok()?;
-        lines.iter().filter_map(|line| read(line.as_ref())).flatten().collect()
+    /// These facts as JSON, for storing.
+    pub fn to_text(&self) -> String {
+        self.json_text()
     }
 
-    fn find(sent: &[Facts], key: &str) -> Option<Facts> {
-        sent.iter().find(|facts| facts.of == key).cloned()
-    }
-
-    /// Looks up a history entry's facts in `sent`, the answer's `FACTS`. Older releases send none, so it falls back to
-    /// parsing the entry's text.
-    pub fn of_entry(entry: &HistoryEntry, sent: &[Facts]) -> Facts {
-        Facts::find(sent, &entry.seq.to_string()).unwrap_or_else(|| for_display::entry_facts(entry))
-    }
-
-    /// Like [`Facts::of_entry`], for a worker.
-    pub fn of_worker(worker: &WorkerView, sent: &[Facts]) -> Facts {
-        Facts::find(sent, worker.worker.as_str()).unwrap_or_else(|| for_display::worker_facts(worker))
-    }
-
-    /// Like [`Facts::of_entry`], for a loan of slots.
-    pub fn of_loan(loan: &LoanView, sent: &[Facts]) -> Facts {
-        Facts::find(sent, loan.loan_id.as_str()).unwrap_or_else(|| for_display::loan_facts(loan))
-    }
-
-    /// Like [`Facts::of_entry`], for a master.
-    pub fn of_node(node: &NodeEntry, sent: &[Facts]) -> Facts {
-        Facts::find(sent, &node.key).unwrap_or_else(|| for_display::node_facts(node))
-    }
-
-    /// The facts about the workers on which a job's workload is failing: `sent`, or if that is empty, those parsed from
-    /// `why`, the job's explanation.
-    pub fn of_failing_workers(why: &str, sent: Vec<Facts>) -> Vec<Facts> {
-        if sent.is_empty() { for_display::failing_workers(why).collect() } else { sent }
+    /// The inverse of [`Facts::to_text`].
+    pub fn parse(text: &str) -> Option<Facts> {
+        Facts::read_json(text)
     }
 }
 
-#[doc(hidden)]
-impl Body {
-    /// Attaches facts, if there are any. Other extra keys must be attached first.
-    pub fn with_facts(self, facts: Vec<Facts>) -> Body {
-        if facts.is_empty() { self } else { self.with(ExtraKeys::Facts(facts)) }
+/// An entry of a list that may have facts.
+pub(crate) trait Described {
+    /// The entry's facts, if it has any to send.
+    fn facts(&self) -> Option<Facts>;
+
+    /// Takes the item of `FACTS` that describes this entry, if there is one.
+    fn find_facts(&mut self, sent: &[Facts]);
+}
+
+macro_rules! described_by {
+    ($($type:ty: $key:ident),+) => {$(
+        impl Described for $type {
+            fn facts(&self) -> Option<Facts> {
+                (!self.facts.of.is_empty()).then(|| (*self.facts).clone())
+            }
+
+            fn find_facts(&mut self, sent: &[Facts]) {
+                let key = self.$key.to_string();
+                *self.facts = sent.iter().find(|facts| facts.of == key).cloned().unwrap_or_default();
+            }
+        }
+    )+};
+}
+
+described_by!(HistoryEntry: seq, WorkerView: worker, LoanView: loan_id);
+
+impl Described for NodeEntry {
+    fn facts(&self) -> Option<Facts> {
+        self.is_drained.then(|| Facts { of: self.key.clone(), is_drained: true, ..Facts::default() })
     }
 
-    /// Attaches the resources of each worker in a page, if there are any.
-    pub fn with_worker_resources(self, resources: Vec<Option<WorkerResources>>) -> Body {
-        if resources.is_empty() { self } else { self.with(ExtraKeys::Resources(resources)) }
+    fn find_facts(&mut self, sent: &[Facts]) {
+        self.is_drained = sent.iter().any(|facts| facts.of == self.key && facts.is_drained);
+    }
+}
+
+/// Reads `FACTS`. They are only for display, so an invalid list is ignored.
+fn sent_facts(parts: &JsonParts<'_>) -> Vec<Facts> {
+    maybe(parts, "FACTS").ok().flatten().unwrap_or_default()
+}
+
+/// Writes as many of the facts as fit in the line.
+fn write_facts(mut facts: Vec<Facts>, object: ObjectWriter<'_>) -> ObjectWriter<'_> {
+    let mut length = object.length() + LIST_BYTES + PAGE_END_RESERVE;
+    facts.retain(|item| {
+        length += item.size();
+        length <= MAX_LINE_BYTES
+    });
+    Sparse::write(&facts, "FACTS", object)
+}
+
+/// A field of an entry that travels in the message's `FACTS`, and not in the entry.
+pub(crate) struct InFacts;
+
+impl<T: Default> Codec<T> for InFacts {
+    const SCHEMA: Schema = Schema::Flat(&[]);
+
+    fn read(_: &JsonParts<'_>, _: &str) -> Result<T, FieldError> {
+        Ok(T::default())
     }
 
-    /// The attached resources of each worker in a page.
-    pub fn worker_resources(&self) -> &[Option<WorkerResources>] {
-        let Body::Explained(explained) = self else { return &[] };
-        if let ExtraKeys::Resources(resources) = &explained.1 { resources } else { explained.0.worker_resources() }
+    fn write<'o>(_: &T, _: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
+        object
+    }
+}
+
+/// A page of entries, followed by their `FACTS`. The page is cut after the last entry that fits with its facts.
+pub(crate) struct PageWithFacts;
+
+impl<T: FieldValue + Described> Codec<Vec<T>> for PageWithFacts {
+    const SCHEMA: Schema = Vec::<T>::SCHEMA;
+
+    fn read(parts: &JsonParts<'_>, key: &str) -> Result<Vec<T>, FieldError> {
+        let mut entries: Vec<T> = PlainCodec::read(parts, key)?;
+        let sent = sent_facts(parts);
+        entries.iter_mut().for_each(|entry| entry.find_facts(&sent));
+        Ok(entries)
     }
 
-    /// The attached facts.
-    #[inline]
-    pub fn facts(&self) -> &[Facts] {
-        let Body::Explained(explained) = self else { return &[] };
-        if let ExtraKeys::Facts(facts) = &explained.1 { facts } else { &[] }
+    fn write<'o>(entries: &Vec<T>, key: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
+        let mut length = object.length() + r#","":[]"#.len() + key.len() + LIST_BYTES + PAGE_END_RESERVE;
+        let mut written = Vec::new();
+        let mut all_facts = Vec::new();
+        for entry in entries {
+            let json = entry.json_bytes();
+            let facts = entry.facts();
+            length += json.len() + ",".len() + facts.as_ref().map_or(0, Facts::size);
+            // A page always has its first entry, or paging would never end.
+            if length > MAX_LINE_BYTES && !written.is_empty() {
+                break;
+            }
+            written.push(json);
+            all_facts.extend(facts);
+        }
+        let is_truncated = written.len() < entries.len();
+        let mut object = write_facts(all_facts, object.each(key, written, |json, out| out.extend(json)));
+        object.page = Some(is_truncated);
+        object
+    }
+}
+
+codec! {
+    /// The `FACTS` of a message that is not a list.
+    FactsList for Vec<Facts> {
+        schema(Schema::Optional(&Vec::<Facts>::SCHEMA))
+        read(parts, _) { Ok(sent_facts(parts)) }
+        write(facts, _, object) { write_facts(facts.clone(), object) }
+    }
+
+    /// The `FACTS` of an event: a list of at most one item.
+    EventFacts for Box<Facts> {
+        schema(Schema::Optional(&Vec::<Facts>::SCHEMA))
+        read(parts, _) { Ok(Box::new(sent_facts(parts).pop().unwrap_or_default())) }
+        write(facts, _, object) {
+            if facts.of.is_empty() { object } else { write_facts(vec![(**facts).clone()], object) }
+        }
     }
 }
 
@@ -171,60 +234,46 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cause::{Cause, CauseCodes};
     use crate::declaration::declare::Declared;
-    use crate::declaration::declare::FieldValue;
-    use crate::{HistoryAnswer, MAX_LINE_BYTES, Message, decode, encode};
+    use crate::{Body, Message, ServerId, WorkersAnswer, decode, encode};
 
-    fn entry(state: &str, detail: &str) -> HistoryEntry {
-        let entry = json!({
-            "KIND": "event", "STATE": state, "AGE_MS": 0, "SEQ": 7, "MASTER": "a", "MASTER_NAME": "a", "DETAIL": detail,
+    fn worker(nth: usize, reason_bytes: usize, why_bytes: usize) -> WorkerView {
+        let id = format!("w{nth}");
+        let view = json!({
+            "WORKER_UUID": id, "NAME": id, "STATUS": "IDLE", "NATIVE": true, "SLOTS": 1, "RUNNING": 0, "DONE": 0,
+            "FAILED": 0, "SERVICES": [], "LAST_SEEN_MS": 0, "REASON": "x".repeat(reason_bytes),
         });
-        HistoryEntry::read_json(&entry.to_string()).unwrap()
+        let facts = Facts { of: id, ..Facts::default() }.because(&"y".repeat(why_bytes));
+        WorkerView { facts: Box::new(facts), ..WorkerView::read_json(&view.to_string()).unwrap() }
     }
 
-    fn transmit(entry: &HistoryEntry, facts: Vec<Facts>) -> Vec<Facts> {
-        let page = Body::HistoryAnswer(Box::new(HistoryAnswer { entries: vec![entry.clone()], ..Default::default() }));
+    fn transmit(workers: &[WorkerView]) -> WorkersAnswer {
+        let page = WorkersAnswer { server_id: ServerId::new("me").unwrap(), workers: workers.to_vec(), more: false };
         let mut line = Vec::new();
-        encode(&Message::plain(page.clone().with_facts(facts)), &mut line);
+        encode(&Message::plain(Body::WorkersAnswer(Box::new(page))), &mut line);
         assert!(line.len() <= MAX_LINE_BYTES);
-        let line = str::from_utf8(&line).unwrap().trim_end();
-        assert_eq!(decode(line.as_bytes()).unwrap().body, page);
-        Facts::from_lines(&[line])
+        let Body::WorkersAnswer(page) = decode(line.trim_ascii_end()).unwrap().body else { panic!("no workers") };
+        *page
     }
 
     #[test]
-    fn data_wins_over_the_sentence() {
-        let facts = Facts { of: "7".into(), ..Facts::lent_to("beta") };
-        for detail in ["reworded", "w goes to gamma on loan 1"] {
-            let entry = entry("WORKER_LENT", detail);
-            assert_eq!(Facts::of_entry(&entry, &transmit(&entry, vec![facts.clone()])), facts);
-        }
+    fn facts_reach_the_entry_that_they_describe() {
+        let workers = [worker(1, 5, 1), WorkerView { facts: Box::default(), ..worker(2, 5, 2) }, worker(3, 5, 3)];
+        assert_eq!(transmit(&workers).workers, workers);
     }
 
     #[test]
-    fn sentences_of_release_0_5_are_parsed() {
-        let read = |state, detail| Facts::of_entry(&entry(state, detail), &[]);
-        assert_eq!(read("WORKER_LENT", "w goes to beta on loan 1"), Facts::lent_to("beta"));
-        let asked = read("LOAN_ASKED", "beta is asked for 2 workers: 8 jobs waiting, capacity=5");
-        assert_eq!(asked, Facts { workers: Some(2), ..Facts::lent_by("beta") });
-        let leader = read("LEADER", "beta at b:1 leads at term 3; the ledger has not arrived yet");
-        assert_eq!((leader.name.as_deref(), leader.term, leader.is_preliminary), (Some("beta"), Some(3), true));
-        assert_eq!(read("QUORUM_LOST", "1 of 2 voters are missing (beta at b:1), and 2 are needed").missing, ["beta"]);
+    fn a_full_page_is_cut_after_an_entry_with_its_facts() {
+        let workers = Vec::from_iter((0..100).map(|nth| worker(nth, 10, 2000)));
+        let page = transmit(&workers);
+        assert!(page.more && !page.workers.is_empty());
+        assert_eq!(page.workers, workers[..page.workers.len()]);
     }
 
     #[test]
-    fn facts_that_do_not_fit_are_left_out() {
-        let entry = entry("HOT", &"x".repeat(MAX_LINE_BYTES - 1000));
-        let sent = |bytes| transmit(&entry, vec![Facts::default().because(&"y".repeat(bytes)); 3]).len();
-        assert_eq!([sent(10), sent(500), sent(1000)], [3, 1, 0]);
-    }
-
-    #[test]
-    fn unmet_needs_are_worded_from_the_data() {
-        let codes = CauseCodes { unmet: Some("gpu".into()), ..Cause::NeedsUnmet.into() };
-        assert_eq!(codes.reword("anything; more"), "waits: no worker has the required resources: gpu; more");
-        assert_eq!(CauseCodes::from(Cause::NeedsUnmet).reword("anything"), "anything");
+    fn facts_that_do_not_fit_beside_the_only_entry_are_left_out() {
+        let has_facts = |bytes| transmit(&[worker(1, MAX_LINE_BYTES - 1000, bytes)]).workers[0].facts.why.is_some();
+        assert_eq!([10, 1000].map(has_facts), [true, false]);
     }
 
     #[test]

@@ -110,7 +110,7 @@ cloned_once! {
         Result(Box<ResultQuery>),
         /// `CANCEL` with a job: cancels the job. The receiver answers [`Body::JobAnswer`] with the resulting status:
         /// CANCELLED, or the status with which the job had already ended.
-        Cancel(JobRef),
+        Cancel(Box<crate::batch_names::Cancellation>),
         /// `BURY` with a job: sets the job aside until it is retried with `KICK`. Only a waiting job can be buried. The
         /// receiver answers [`Body::JobAnswer`].
         Bury(JobRef),
@@ -121,7 +121,7 @@ cloned_once! {
         Retry(Box<crate::RetryRequest>),
         /// `RETRY` / `OK`: the current state of the job. It gets no reply.
         #[doc(hidden)]
-        RetryAnswer(Box<crate::JobView>),
+        RetryAnswer(Box<crate::RetryAnswer>),
         /// `REQUEUE`: stops a running job and puts it at the end of its queue. The attempt does not count. The receiver
         /// answers [`Body::RequeueAnswer`].
         #[doc(hidden)]
@@ -521,10 +521,6 @@ cloned_once! {
         /// poll the load.
         #[doc(hidden)]
         PeerLoad(Box<Result<crate::third_party::PeerLoad, String>>),
-        /// Wraps a message with extra JSON keys. They cannot be fields of the message's own type, because that type is
-        /// part of the public API and cannot change.
-        #[doc(hidden)]
-        Explained(Box<(Body, crate::cause::ExtraKeys)>),
     }
 }
 

@@ -16,13 +16,13 @@ macro_rules! groups {
 }
 
 groups! {
-    /// Matches the requests about jobs, batches, calls and apps' commands, and the wrapper variants that may contain
+    /// Matches the requests about jobs, batches, calls and apps' commands, and the course's envelope, which may contain
     /// such a request. Access control and routing list these one by one, so adding a variant to this group causes a
     /// compile error wherever a decision about it is needed. `Publish` and `Read` are included because a batch is
     /// marked as open by a shared value whose key contains the batch's name.
     work_request:
         Submit, SubmitWith, Query, Result, Cancel, Bury, Kick, Retry, Jobs, Records, Batches, Batch, BatchChange,
-        Timeline, Why, History, Call, InnerCall, Broadcast, FleetChange, FleetLogs, Publish, Read, Course, Explained,
+        Timeline, Why, History, Call, InnerCall, Broadcast, FleetChange, FleetLogs, Publish, Read, Course,
         Requeue;
 
     /// Matches the requests that name no job, batch or method, and that a client may safely send twice.

@@ -22,7 +22,7 @@ use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::refusals::{NO_ROOM, SLOTS_BUSY, UNACKNOWLEDGED};
 use mutirao_state_machine::unacked_output::UnackedOutput;
 use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
-use mutirao_wire::cause::{Cause, CauseCodes};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::ResourceGrant;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -67,13 +67,7 @@ impl RunReport {
     /// Builds the status message. The cause is omitted for third-party masters.
     pub(super) fn body(self) -> Body {
         let has_cause = !self.status.ok && self.status.attempt.is_some();
-        let body = Body::WorkerStatus(Box::new(self.status));
-        if matches!(self.cause, Cause::TimeUp | Cause::Outlasted) {
-            // Send `HandedBack` as the main cause. A master of an earlier release does not know `TimeUp` or
-            // `Outlasted`, and would count the attempt as failed.
-            return body.with_cause(CauseCodes { exact: Some(self.cause), ..Cause::HandedBack.into() });
-        }
-        if has_cause { body.with_cause(self.cause) } else { body }
+        Body::WorkerStatus(Box::new(WorkerStatus { cause: has_cause.then_some(self.cause), ..self.status }))
     }
 }
 
@@ -543,7 +537,15 @@ impl WorkerJobs {
             }
         };
         RunReport {
-            status: WorkerStatus { worker: Some(self.worker_id.clone()), attempt, ok, result, detail, retry },
+            status: WorkerStatus {
+                worker: Some(self.worker_id.clone()),
+                attempt,
+                ok,
+                result,
+                detail,
+                retry,
+                cause: None,
+            },
             cause,
         }
     }
@@ -642,9 +644,7 @@ mod tests {
             assert_eq!(take(&mut jobs, job), AcceptResult::Reserved);
             assert_eq!(next_gpu(&mut jobs), Some(vec![job]));
         }
-        assert!(
-            matches!(take(&mut jobs, 2), AcceptResult::Reply(report) if mutirao_wire::message_text::status_cause(&report.status).is_refusal())
-        );
+        assert!(matches!(take(&mut jobs, 2), AcceptResult::Reply(report) if report.cause.is_refusal()));
         let stopped = jobs.stop(&attempt(1, 1), LINK).unwrap();
         assert_eq!(take(&mut jobs, 3), AcceptResult::Reserved);
         assert_eq!(next_gpu(&mut jobs), None);

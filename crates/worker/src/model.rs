@@ -173,10 +173,7 @@ impl WorkerModelState {
     /// Applies the worker's effects, and normalises the state that does not affect behaviour.
     fn settle(&mut self) {
         self.worker.check_invariants();
-        while let Some(mut effect) = self.worker.poll_effect() {
-            if let WorkerEffect::Output(Output::Send { message, .. }) = &mut effect {
-                message.body.take_extra();
-            }
+        while let Some(effect) = self.worker.poll_effect() {
             match effect {
                 WorkerEffect::Output(Output::Open { address: called, .. }) => {
                     let master = (0..self.masters.len()).find(|master| address(*master) == called).unwrap();

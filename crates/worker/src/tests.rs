@@ -6,8 +6,7 @@ use mutirao_state_machine::worker_timing::{
     ANSWER_TIMEOUT, CONNECT_TIMEOUT, RECONNECT_BACKOFF, keepalive_interval, lost_after,
 };
 use mutirao_state_machine::{Outcome, Output, RunId, StateMachine, WorkerConfig};
-use mutirao_wire::cause::{Cause, ExtraKeys};
-use mutirao_wire::message_text;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::*;
 
@@ -87,18 +86,7 @@ impl WorkerHarness {
 
     fn collect(&mut self) {
         self.worker.check_invariants();
-        while let Some(mut effect) = self.worker.poll_effect() {
-            if let WorkerEffect::Output(Output::Send { message, .. }) = &mut effect
-                && let (Some(ExtraKeys::CauseCodes(codes)), Body::WorkerStatus(status)) =
-                    (message.body.take_extra(), &message.body)
-                && codes.cause().is_refusal()
-            {
-                assert_eq!(
-                    Some(message_text::status_cause(status)),
-                    codes.stated,
-                    "earlier releases look for the words"
-                );
-            }
+        while let Some(effect) = self.worker.poll_effect() {
             self.seen.push(effect);
         }
     }

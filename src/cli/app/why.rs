@@ -8,7 +8,6 @@ use mutirao_client::question::{WithLines, question};
 use mutirao_os::PROGRAM;
 use mutirao_wire::apps::{InstanceState, InstanceView};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::message_text;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{AppName, Body, HistoryAnswer, HistoryKind, HistoryQuery};
@@ -66,7 +65,7 @@ fn describe_problem(name: &AppName, InstanceView { index, worker, report, .. }: 
     let reason = report.reason.as_deref();
     let why = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
     let times = |count: u32| if count == 1 { "once".to_owned() } else { format!("{count} times") };
-    let remedy = match report.cause.unwrap_or_else(|| message_text::instance_cause(reason.unwrap_or_default())) {
+    let remedy = match report.cause.unwrap_or_default() {
         Cause::CannotStart => "Check that its program and its directory exist on that worker",
         Cause::Unhealthy => "Check that it listens on $PORT and answers its health check, or raise --start-within",
         Cause::Detached => "Run the program in the foreground, not as a daemon",

@@ -342,13 +342,13 @@ impl BatchArgs {
                         explained = polled_at;
                     } else if explained.elapsed() >= LIVENESS_INTERVAL {
                         explained = polled_at;
-                        let note = |job: JobRecord| stuck_job_note(&job.view, &job.cause_codes(), connection.masters());
+                        let note = |job: JobRecord| stuck_job_note(&job.view, &job.codes, connection.masters());
                         if let Some(line) = newest(&connection, &self.name, JobStatus::Queued).find_map(note) {
                             bar.suspend(|| eprintln!("{line}"));
                         }
                     }
                     let failure =
-                        batch.filter(|batch| batch.cause() == Some(Cause::AwaitsRetry)).and_then(|batch| batch.held);
+                        batch.filter(|batch| batch.cause == Some(Cause::AwaitsRetry)).and_then(|batch| batch.held);
                     if failure != reported_failure
                         && let Some(why) = &failure
                     {
@@ -493,7 +493,7 @@ pub(super) fn explain(connection: &Connection, name: &ServiceName) -> Option<(St
     let mut text = describe(&batches.pop()?, OutputStyle::for_stdout(false).terminal);
     for status in [JobStatus::Queued, JobStatus::Nok, JobStatus::Buried, JobStatus::Cancelled] {
         if let Some(job) = newest(connection, name, status).next() {
-            let reason = job.sent_codes.reword(job.view.reason.as_deref().unwrap_or_default());
+            let reason = job.view.reason.as_deref().unwrap_or_default();
             let reason = printable(reason.trim_start_matches("waits: "));
             text += &format!("\njob {} {}: {reason}", job.view.job_id, status_words::phrase(status));
             if matches!(status, JobStatus::Nok | JobStatus::Buried) && runs_command(&job.view) {

@@ -129,7 +129,7 @@ impl<'a> EachCollector<'a> {
         let outcome = outcome.and_then(|_| Ok(progress.order.release(true, &mut |job| self.show(job))?));
         let outcome = outcome.map(|()| progress.counts);
         // If cancelling fails, the jobs stay BURIED and still do not run.
-        change_many(&self.args.request.to, progress.buried, Body::Cancel);
+        change_many(&self.args.request.to, progress.buried, Body::cancel);
         let total = (self.total > 0).then_some(self.total as u64);
         let collector = &mut self.printer.collector;
         // Count the failures that `-k` has not shown yet, too.

@@ -176,7 +176,7 @@ impl<'a> EachJobSource<'a> {
             // Cancel the newest jobs first. Otherwise each freed slot would start a job that is about to be cancelled.
             jobs.reverse();
         }
-        let change = if when == HaltMode::Now { Body::Cancel } else { Body::Bury };
+        let change = if when == HaltMode::Now { Body::cancel } else { Body::Bury };
         let request = &self.template.args.request;
         eprint!("{}", change_many(&request.to, jobs, change).into_output("withdrawn", request.style()).err);
     }

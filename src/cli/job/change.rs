@@ -124,7 +124,7 @@ fn confirmed(request: &RequestArgs, job: &JobRef, action: &str, change: JobChang
 }
 
 pub(crate) fn cancel(request: &RequestArgs, job: &JobRef) -> CliResult {
-    confirmed(request, job, "Cancel", |to, job, style| send_change(to, Body::Cancel, job, style))
+    confirmed(request, job, "Cancel", |to, job, style| send_change(to, Body::cancel, job, style))
 }
 
 /// Cancels the user's unfinished jobs at all masters.
@@ -146,7 +146,7 @@ fn cancel_own(request: &RequestArgs) -> CliResult {
 /// Cancels these jobs, which are given oldest first.
 pub(crate) fn cancel_many(request: &RequestArgs, jobs: PlacedJobs) -> CommandOutput {
     // Cancel the newest jobs first. Otherwise each freed slot would start a job that is about to be cancelled.
-    change_many(&request.to, ids(jobs.into_iter().rev()), Body::Cancel).into_output("cancelled", request.style())
+    change_many(&request.to, ids(jobs.into_iter().rev()), Body::cancel).into_output("cancelled", request.style())
 }
 
 /// Sends a change to the master that holds the job, and formats the job's new status.
@@ -279,9 +279,9 @@ pub(super) fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed
         }
         let Some(pause) = exchange.jobs.take_backoff() else { continue };
         match open.iter().position(|is_open| *is_open).map(|job| &changes[job]) {
-            Some(Body::Cancel(job)) if answered.elapsed() < OUTAGE_TIMEOUT => {
+            Some(Body::Cancel(cancel)) if answered.elapsed() < OUTAGE_TIMEOUT => {
                 sleep(pause);
-                exchange.client.find_job(job);
+                exchange.client.find_job(&cancel.job);
             }
             _ => return Err(exchange.jobs.last_error),
         }
@@ -290,8 +290,8 @@ pub(super) fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed
     // the replicas of its jobs may be spread over several others.
     let mut connection = exchange.client.duplicate();
     for change in elsewhere {
-        let Body::Cancel(job) = change else { continue };
-        let reply = ask_about(&mut connection, job, change).map_err(|error| error.to_string())?;
+        let Body::Cancel(cancel) = change else { continue };
+        let reply = ask_about(&mut connection, &cancel.job, change).map_err(|error| error.to_string())?;
         *changed +=
             u64::from(matches!(reply.message.body, Body::JobAnswer(it) if it.job.status == JobStatus::Cancelled));
     }
@@ -312,15 +312,20 @@ mod tests {
 
     #[test]
     fn the_current_status_is_shown_and_an_unexpected_answer_is_an_error() {
-        let answer = JobAnswer { task: JobTask::Cancel, duplicate: false, job: job(JobStatus::Cancelled) };
+        let answer = JobAnswer {
+            task: JobTask::Cancel,
+            duplicate: false,
+            job: job(JobStatus::Cancelled),
+            codes: Default::default(),
+        };
         let mut script = ScriptedNode::new(
             "a:1",
             [ScriptStep::Answer(Body::JobAnswer(Box::new(answer))), ScriptStep::Answer(Body::NoTask)],
         );
         let job = JobRef::Id(JobId::new("a-1-1").unwrap());
-        let shown = send_change(&mut script, Body::Cancel, &job, PLAIN);
+        let shown = send_change(&mut script, Body::cancel, &job, PLAIN);
         assert_eq!(shown, CommandOutput::line("a-1-1 CANCELLED", exit::OK));
-        let shown = send_change(&mut script, Body::Cancel, &job, PLAIN);
+        let shown = send_change(&mut script, Body::cancel, &job, PLAIN);
         assert!(shown.code == exit::FAILURE && shown.err.contains("does not answer like a node"), "{shown:?}");
     }
 
@@ -329,7 +334,8 @@ mod tests {
     }
 
     fn done() -> ScriptStep {
-        let answer = JobAnswer { task: JobTask::Kick, duplicate: false, job: job(JobStatus::Queued) };
+        let answer =
+            JobAnswer { task: JobTask::Kick, duplicate: false, job: job(JobStatus::Queued), codes: Default::default() };
         ScriptStep::Answer(Body::JobAnswer(Box::new(answer)))
     }
 

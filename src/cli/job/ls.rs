@@ -214,7 +214,7 @@ fn show_all(
         // Drop standby replicas. All masters have answered, so a replica is still in the list only if the original job
         // did not match the filter.
         for part in &mut all.found {
-            part.answer.retain(|job| !is_standby(&job.cause_codes()));
+            part.answer.retain(|job| !is_standby(&job.codes));
         }
     }
     let parts = all.report_unreachable();
@@ -415,10 +415,7 @@ fn cells(job: &JobView, record: Option<&JobRecord>, master: &str, style: OutputS
         master.to_owned(),
         record.and_then(|it| it.traffic.describe()).unwrap_or_default(),
         record.map(|it| quote(&command_text(it), 200)).unwrap_or_default(),
-        match (record, &job.reason) {
-            (Some(record), Some(reason)) if style.terminal => record.sent_codes.reword(reason),
-            (_, reason) => reason.clone().unwrap_or_default(),
-        },
+        job.reason.clone().unwrap_or_default(),
     ]
 }
 

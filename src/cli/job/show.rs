@@ -214,7 +214,7 @@ fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<Out
         let mut has_hinted = false;
         while let Some(printed) = printed.upgrade() {
             let record = record_of(&mut connection, &job.job_id, query.clone());
-            if record.as_ref().is_none_or(|record| is_standby(&record.cause_codes())) {
+            if record.as_ref().is_none_or(|record| is_standby(&record.codes)) {
                 connection.find_job(&JobRef::Id(job.job_id.clone()));
             }
             let hint = record.as_ref().and_then(buffering_hint);
@@ -325,7 +325,12 @@ mod tests {
     }
 
     fn answer(job: JobView) -> ScriptStep {
-        ScriptStep::Answer(Body::JobAnswer(Box::new(JobAnswer { task: JobTask::Result, duplicate: false, job })))
+        ScriptStep::Answer(Body::JobAnswer(Box::new(JobAnswer {
+            task: JobTask::Result,
+            duplicate: false,
+            job,
+            codes: Default::default(),
+        })))
     }
 
     #[test]

@@ -28,7 +28,7 @@ pub(super) fn cancel_or_keep(name: &str, keeps_jobs: bool, to: &ToArgs, mut outp
     let (outcome, BulkChange { count, errors }) = if keeps_jobs {
         ("keep running", BulkChange { count: open.len() as u64, errors: Vec::new() })
     } else {
-        ("are cancelled", change_many(to, ids(open.into_iter()), Body::Cancel))
+        ("are cancelled", change_many(to, ids(open.into_iter()), Body::cancel))
     };
     output.err +=
         &format!("note: the unfinished jobs of {name} {outcome} ({count}); see `{PROGRAM} job ls --owner {name}`\n");

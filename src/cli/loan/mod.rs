@@ -16,8 +16,7 @@ use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::connection::Connection;
 use mutirao_client::event_stream::{EventStream, StreamEvent};
 use mutirao_client::question::{WithLines, list_workers, question};
-use mutirao_wire::facts::Facts;
-use mutirao_wire::message_text::for_display::without_counts;
+use mutirao_wire::log_text::without_counts;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
@@ -109,11 +108,9 @@ pub(crate) fn run(args: &LoansArgs) -> CliResult {
 /// The text below the loan table: neighbours' jobs, and the workers that are not lent, each with the reason.
 fn footer(connection: &mut dyn RequestChannel, style: OutputStyle) -> String {
     let guests = guests::list(connection, false);
-    let (lines, workers) = list_workers(connection).unwrap_or_default();
-    let facts = Facts::from_lines(&lines);
-    let not_lent = workers
-        .iter()
-        .filter_map(|it| Some(format!("{} is not lent: {}", it.name, Facts::of_worker(it, &facts).not_lent?)));
+    let (_, workers) = list_workers(connection).unwrap_or_default();
+    let not_lent =
+        workers.iter().filter_map(|it| Some(format!("{} is not lent: {}", it.name, it.facts.not_lent.as_ref()?)));
     let table = (!guests.is_empty()).then(|| format!("\n\n{}", guests::table(&guests, style)));
     not_lent.map(|line| format!("\n{}", one_line(&line))).chain(table).collect()
 }
@@ -326,6 +323,7 @@ mod tests {
             age: Duration::from_millis(1200),
             done: 11,
             reason: "it works\nhere".to_owned(),
+            facts: Box::default(),
         }
     }
 
@@ -389,6 +387,9 @@ mod tests {
             server_id: None,
             address: None,
             detail: detail.to_owned(),
+            job_id: None,
+            loan_id: None,
+            facts: Box::default(),
         };
         let counts = Some(LoanWorkerCounts { local: 3, lent: 0, borrowed: 1 });
         let text = event_line(&event, counts, LoanOutputFormat::Text);

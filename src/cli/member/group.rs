@@ -205,6 +205,7 @@ mod tests {
             voters,
             learners: vec![member(9, Status::Alive)],
             reason: leader.is_none().then(|| "2 of 3 voters are missing".to_owned()),
+            non_voters: Vec::new(),
         }
     }
 

@@ -15,14 +15,12 @@ use mutirao_os::PROGRAM;
 use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_supervisor::presence;
 use mutirao_wire::credit::CreditTotals;
-use mutirao_wire::facts::Facts;
 use mutirao_wire::guests::NeighbourView;
-use mutirao_wire::node_notes::{LoadField, NodeNotes, RegistryNotes};
 use mutirao_wire::shared::{Entry, KeyPage, Keys, Read, TAG_PREFIX};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
-    Body, ElectAnswer, LoanState, LoanView, MAX_NAME_BYTES, NodeEntry, Role, ServerId, ServiceName, Status,
+    Body, ElectAnswer, LoadField, LoanState, LoanView, MAX_NAME_BYTES, NodeEntry, Role, ServerId, ServiceName, Status,
     WorkerState, WorkerView, quote,
 };
 use serde::Serialize;
@@ -65,13 +63,7 @@ pub(crate) struct MemberListArgs {
 /// The members, loans and neighbours that one master reports.
 struct MasterListing {
     masters: Vec<NodeEntry>,
-    notes: RegistryNotes,
     workers: Vec<WorkerView>,
-    /// The cards of each worker, in the same order.
-    gpus: Vec<Vec<GpuOverview>>,
-    /// The machine-readable details, such as whether a node is drained, for the entries in the lists of masters and
-    /// workers.
-    facts: Vec<Facts>,
     loans: Vec<LoanView>,
     group: Option<ElectAnswer>,
     neighbours: Vec<NeighbourView>,
@@ -168,14 +160,11 @@ fn follow(to: &ToArgs, scope: MasterScopeArgs, service: Option<&ServiceName>) ->
 }
 
 fn fetch_listing(connection: &mut Connection, service: Option<&ServiceName>) -> Result<MasterListing, AskError> {
-    let (worker_lines, workers) = list_workers(connection)?;
-    let (master_lines, masters) = masters::entries(connection, service)?;
+    let (_, workers) = list_workers(connection)?;
+    let (_, masters) = masters::entries(connection, service)?;
     Ok(MasterListing {
-        gpus: GpuOverview::of_workers(&worker_lines, workers.len()),
         workers,
         masters,
-        notes: RegistryNotes::from_lines(&master_lines),
-        facts: Facts::from_lines(&[worker_lines, master_lines].concat()),
         loans: loan::fetch_all(connection).map(|(_, answer)| answer.loans).unwrap_or_default(),
         credits: loan::totals::fetch_all(connection).ok().flatten().map(|(_, account)| account).unwrap_or_default(),
         group: elect(connection).ok().map(|(_, group)| group),
@@ -253,12 +242,12 @@ fn merged(parts: &[MasterAnswer<MasterListing>], service: Option<&ServiceName>) 
     let mut workers = SortedMap::<&ServerId, MemberRow>::new();
     for MasterAnswer { name, answer, .. } in parts {
         let is_wanted = |worker: &WorkerView| service.is_none_or(|service| worker.services.contains(service));
-        for (view, gpus) in answer.workers.iter().zip(&answer.gpus).filter(|(view, _)| is_wanted(view)) {
+        for view in answer.workers.iter().filter(|view| is_wanted(view)) {
             let member = MemberRow {
-                gpus: gpus.clone(),
+                gpus: GpuOverview::of_worker(view),
                 farm: Some(view.owner.as_deref().map_or_else(|| name.clone(), name_of)),
                 lent_to: view.owner.as_ref().map(|_| name.clone()),
-                ..worker(view, Facts::of_worker(view, &answer.facts), &answer.loans)
+                ..worker(view, &answer.loans)
             };
             // A worker that has just moved is still AWAY at its previous master, so prefer any other entry for it.
             if view.status != WorkerState::Away || !workers.contains_key(&view.worker) {
@@ -303,8 +292,7 @@ fn masters(parts: &[MasterAnswer<MasterListing>], absent_ones: bool) -> Vec<Memb
     entries.order_by_key(|(entry, _)| entry.last_seen.unwrap_or(Duration::MAX));
     let mut all = Vec::<MemberRow>::new();
     for (entry, listing) in entries.into_iter().filter(|(entry, _)| entry.role != Some(Role::Worker)) {
-        let is_drained = Facts::of_node(entry, &listing.facts).is_drained;
-        let mut member = master(entry, &listing.notes.of(entry), is_drained);
+        let mut member = master(entry);
         // Third-party programs may have the same id, and then only their addresses tell them apart.
         let has_twin = entry.role.is_none()
             && listing.masters.iter().any(|it| it.server_id == entry.server_id && it.address != entry.address);
@@ -342,18 +330,18 @@ fn masters(parts: &[MasterAnswer<MasterListing>], absent_ones: bool) -> Vec<Memb
     all
 }
 
-fn master(entry: &NodeEntry, notes: &NodeNotes, is_drained: bool) -> MemberRow {
-    let is_out = entry.status != Status::Alive || is_drained;
+fn master(entry: &NodeEntry) -> MemberRow {
+    let is_out = entry.status != Status::Alive || entry.is_drained;
     let is_alive = entry.status == Status::Alive;
-    let reported = |field| if is_alive && notes.has_reported(field) { entry.load } else { None };
+    let reported = |field| if is_alive && entry.has_reported(field) { entry.load } else { None };
     MemberRow {
         name: entry.name.clone().unwrap_or_default(),
         server_id: entry.server_id.as_ref().map(ToString::to_string).unwrap_or_default(),
         role: "master",
         address: Some(entry.address.to_string()),
         status: entry.status.as_str(),
-        stopped_cleanly: notes.stopped_cleanly,
-        unreported: if is_alive { notes.unreported.iter().map(|field| field.as_str()).collect() } else { Vec::new() },
+        stopped_cleanly: entry.stopped_cleanly,
+        unreported: if is_alive { entry.unreported.iter().map(|field| field.as_str()).collect() } else { Vec::new() },
         running: reported(LoadField::Running).map(|load| load.running),
         waiting: reported(LoadField::Pending).map(|load| load.pending),
         last_seen_ms: entry.last_seen.map(|age| age.as_millis() as u64),
@@ -377,7 +365,8 @@ fn neighbour(view: &NeighbourView, master: &str) -> MemberRow {
     }
 }
 
-fn worker(view: &WorkerView, facts: Facts, loans: &[LoanView]) -> MemberRow {
+fn worker(view: &WorkerView, loans: &[LoanView]) -> MemberRow {
+    let facts = (*view.facts).clone();
     let problem = facts.why.as_deref().filter(|_| !matches!(view.status, WorkerState::Idle | WorkerState::Busy));
     let not_lent = facts.not_lent.map(|why| format!("not lent: {why}"));
     let problem = problem.or(not_lent.as_deref());

@@ -81,6 +81,8 @@ mod tests {
             services: vec![ServiceName::new("sleep").unwrap(), ServiceName::new("primes").unwrap()],
             last_seen: Duration::from_millis(1500),
             reason: "it failed fast\nthree times".to_owned(),
+            resources: None,
+            facts: Box::default(),
         }
     }
 

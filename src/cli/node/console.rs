@@ -13,9 +13,7 @@ use mutirao_dashboard::EventFormatter;
 use mutirao_group::GroupStanding;
 use mutirao_runtime::Watcher;
 use mutirao_state_machine::{FarmView, Identity};
-use mutirao_wire::facts::Facts;
-use mutirao_wire::message_text::for_display;
-use mutirao_wire::node_notes::RegistryNotes;
+use mutirao_wire::log_text::LOAN_MESSAGE;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, Event, EventKind, HistoryEntry, Iso8601, LoadAnswer, NodeEntry, Status};
 
@@ -71,15 +69,13 @@ pub(crate) struct Console {
     last_seen: LastSeenTimes,
     /// The workers of a master, to be shown with its registry.
     farm: Option<FarmView>,
-    /// The further keys of the next registry's entries.
-    notes: RegistryNotes,
     /// Whether events about Raft leaders, terms and members are shown. They are irrelevant until somebody asks who
     /// leads, or a feature that needs consensus is used.
     shows_group: bool,
     /// Whether a lost majority is shown. Only such a feature makes that relevant.
     shows_quorum: bool,
     /// The latest leader or quorum event that was hidden. It is shown once its kind is.
-    deferred_event: Option<(Event, Option<(HistoryEntry, Facts)>)>,
+    deferred_event: Option<(Event, Option<HistoryEntry>)>,
     /// The formatter that describes events in short sentences, and the node address to use in the commands that it
     /// suggests. `None` if events are logged in full.
     formatter: Option<(EventFormatter, Address)>,
@@ -161,7 +157,6 @@ impl Console {
             shown: None,
             last_seen,
             farm: None,
-            notes: RegistryNotes::default(),
             shows_group: false,
             shows_quorum: false,
             deferred_event: None,
@@ -194,7 +189,7 @@ impl Console {
 
     /// Returns whether this event is about the consensus group, and so should be hidden for now. The latest leader or
     /// quorum event that still applies is kept in `deferred_event`.
-    fn defer_group_event(&mut self, event: &Event, entry: &Option<(HistoryEntry, Facts)>) -> bool {
+    fn defer_group_event(&mut self, event: &Event, entry: &Option<HistoryEntry>) -> bool {
         match event.kind {
             // Don't keep an event that names no leader. A new member gets one before it knows the other members.
             EventKind::Leader if event.server_id.is_none() => {}
@@ -206,8 +201,8 @@ impl Console {
         true
     }
 
-    fn show_event(&mut self, event: &Event, entry: Option<(HistoryEntry, Facts)>) {
-        self.condition.on_event(event, entry.as_ref().map(|(_, facts)| facts));
+    fn show_event(&mut self, event: &Event, entry: Option<HistoryEntry>) {
+        self.condition.on_event(event);
         if self.condition.missing_voters.is_none() {
             self.deferred_event.take_if(|(deferred, _)| deferred.kind == EventKind::QuorumLost);
         }
@@ -235,18 +230,18 @@ impl Console {
         }
         // Losing the quorum is a warning, because the operator has to intervene.
         let level = if event.kind == EventKind::QuorumLost { log::Level::Warn } else { log::Level::Info };
-        if let Some(((story, address), (entry, facts))) = self.formatter.as_mut().zip(entry) {
+        if let Some(((story, address), entry)) = self.formatter.as_mut().zip(entry) {
             let lines = if self.is_worker {
-                Vec::from_iter(EventFormatter::worker_line(&entry, &facts))
+                Vec::from_iter(EventFormatter::worker_line(&entry))
             } else {
-                story.master_lines(&entry, &facts, address)
+                story.master_lines(&entry, address)
             };
             return lines
                 .iter()
                 .for_each(|line| self.sender.try_send(ConsoleItem::UnfilteredLog(log_line(level, one_line(line)))));
         }
         // On an idle node, omit which protocol discovered the peer.
-        if is_idle && event.kind == EventKind::PeerAlive && for_display::is_from_gossip(event) {
+        if is_idle && event.kind == EventKind::PeerAlive && event.facts.is_from_gossip {
             return log::info!("{}", view::event_text(&Event { detail: String::new(), ..event.clone() }));
         }
         log::log!(level, "{}", view::event_text(event));
@@ -273,7 +268,6 @@ impl Watcher for Console {
             group: group.filter(|_| self.shows_group),
             farm: self.farm.take(),
             nodes: nodes.to_vec(),
-            notes: std::mem::take(&mut self.notes),
             seen: self.last_seen.update(nodes, unix),
             taken_at: Instant::now(),
             unix,
@@ -332,11 +326,7 @@ impl Watcher for Console {
         }
     }
 
-    fn registry_notes(&mut self, notes: RegistryNotes) {
-        self.notes = notes;
-    }
-
-    fn named_event(&mut self, event: &Event, entry: (HistoryEntry, Facts)) {
+    fn named_event(&mut self, event: &Event, entry: HistoryEntry) {
         self.show_event(event, Some(entry));
     }
 
@@ -411,7 +401,7 @@ fn start_log(level: LogLevelArg, hides_protocol: bool, sender: ConsoleSender) {
         .target(env_logger::Target::Pipe(Box::new(sender)))
         .write_style(env_logger::WriteStyle::Never)
         .format(move |line, record| {
-            if hides_protocol && for_display::is_protocol_line(&record.args().to_string()) {
+            if hides_protocol && record.args().to_string().starts_with(LOAN_MESSAGE) {
                 return Ok(());
             }
             line.write_all(log_line(record.level(), record.args()).as_bytes())

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Identity;
-use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::third_party::HeartbeatDetails;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Decoded, Edge, ErrorAnswer, ErrorCode, HeartbeatAnswer, Message, Prepared};
@@ -143,11 +142,13 @@ fn answer(request: &Body, identity: &Identity) -> Option<Body> {
     match request {
         Body::Heartbeat(heartbeat) => {
             // Leave `presence` unset, or the peer would expect this node to take part in elections and loans.
-            let alive =
-                Body::HeartbeatAnswer(HeartbeatAnswer { server_id: identity.server_id.clone(), presence: None });
-            let details = HeartbeatDetails { name: Some(identity.name.clone()), ..HeartbeatDetails::default() };
-            // Third-party programs may compare the whole line, so only native peers get the extra details.
-            Some(if heartbeat.presence.is_some() { alive.with(ExtraKeys::Heartbeat(details)) } else { alive })
+            let mut alive = HeartbeatAnswer { server_id: identity.server_id.clone(), presence: None, details: None };
+            // Third-party programs may compare the whole line, so only native peers get the name.
+            if heartbeat.presence.is_some() {
+                let name = Some(identity.name.clone());
+                alive.details = Some(Box::new(HeartbeatDetails { name, ..HeartbeatDetails::default() }));
+            }
+            Some(Body::HeartbeatAnswer(alive))
         }
         Body::Error(_) | Body::HeartbeatAnswer(_) | Body::StatusAck(_) | Body::LoanAnswer(_) => None,
         _ => Some(Body::Error(Box::new(ErrorAnswer::new(request.task(), ErrorCode::Forbidden, ONLY_HEARTBEATS)))),

@@ -5,8 +5,6 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use mutirao_group::GroupStanding;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{FarmView, Identity};
-use mutirao_wire::facts::Facts;
-use mutirao_wire::node_notes::RegistryNotes;
 use mutirao_wire::{Address, Event, EventKind, LoadAnswer, LoadReport, NodeEntry, Permille, Score};
 use serde::ser::{Serialize, Serializer};
 
@@ -24,8 +22,6 @@ pub(crate) struct ConsoleView {
     pub(crate) farm: Option<FarmView>,
     /// The registry entries, with ages as of `taken_at`.
     pub(crate) nodes: Vec<NodeEntry>,
-    /// The further keys of those entries.
-    pub(crate) notes: RegistryNotes,
     /// When each entry was last seen, in seconds since 1970; see [`LastSeenTimes`].
     pub(crate) seen: Vec<Option<f64>>,
     /// When this view was taken, to update the ages.
@@ -53,11 +49,9 @@ pub(crate) struct NodeCondition {
 
 impl NodeCondition {
     /// Updates the state from an event of the node.
-    pub(crate) fn on_event(&mut self, event: &Event, facts: Option<&Facts>) {
+    pub(crate) fn on_event(&mut self, event: &Event) {
         match event.kind {
-            EventKind::QuorumLost => {
-                self.missing_voters = Some(facts.map(|facts| facts.missing.clone()).unwrap_or_default());
-            }
+            EventKind::QuorumLost => self.missing_voters = Some(event.facts.missing.clone()),
             EventKind::QuorumBack | EventKind::GroupLeft | EventKind::GroupJoined => self.missing_voters = None,
             EventKind::Stopping => self.has_stopped = true,
             _ => {}
@@ -241,8 +235,8 @@ pub(crate) fn json_line(view: &ConsoleView) -> String {
         score: entry.score.map(score),
         learnt: entry.learnt.as_str(),
         reason: &entry.reason,
-        stopped_cleanly: view.notes.of(entry).stopped_cleanly,
-        unreported: view.notes.of(entry).unreported.iter().map(|field| field.as_str().to_ascii_lowercase()).collect(),
+        stopped_cleanly: entry.stopped_cleanly,
+        unreported: entry.unreported.iter().map(|field| field.as_str().to_ascii_lowercase()).collect(),
     });
     json(&JsonRegistry {
         event: "registry",
@@ -353,6 +347,9 @@ pub(crate) mod tests {
             score: seen.then_some(Score(126)),
             learnt: Learnt::Configured,
             reason: "answered".to_owned(),
+            stopped_cleanly: false,
+            unreported: Vec::new(),
+            is_drained: false,
         }
     }
 
@@ -374,7 +371,6 @@ pub(crate) mod tests {
             farm: Some(FarmView::default()),
             seen: LastSeenTimes::default().update(&nodes, 1_769_000_001.75),
             nodes,
-            notes: RegistryNotes::default(),
             taken_at: Instant::now(),
             unix: 1_769_000_001.75,
             detail: TableDetail::Fixed,
@@ -432,6 +428,9 @@ pub(crate) mod tests {
             server_id: ServerId::new("ab12cd34-5a1e-4b0c-9c52-2f6d1c7e0a01"),
             address: Some("127.0.0.1:9102".parse().unwrap()),
             detail: "answered".to_owned(),
+            job_id: None,
+            loan_id: None,
+            facts: Box::default(),
         };
         assert_eq!(event_text(&event), "ALIVE 127.0.0.1:9102 (ab12cd34): answered");
         let line: Value = serde_json::from_str(&event_json(&event, 1.5)).unwrap();
@@ -448,6 +447,9 @@ pub(crate) mod tests {
             server_id: ServerId::new(id),
             address: None,
             detail: "no".to_owned(),
+            job_id: None,
+            loan_id: None,
+            facts: Box::default(),
         };
         assert_eq!(event_text(&event("127.0.0.1:9102")), "LOAN_REFUSED (127.0.0.1:9102): no");
         assert_eq!(event_text(&event("2f1e9b3c-77aa-4c11-9d7e-0123456789ab")), "LOAN_REFUSED (2f1e9b3c): no");

@@ -6,7 +6,6 @@ use mutirao_cli_support::CommandError;
 use mutirao_client::ask::{AskError, job_line};
 use mutirao_client::command_result::{CommandResult, truncation_note};
 use mutirao_client::question::WithLines;
-use mutirao_wire::cause::CauseCodes;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, JobAnswer, JobStatus, Message, encode};
 
@@ -184,11 +183,7 @@ fn format_job(answer: &JobAnswer, line: &str, style: OutputStyle, shell: bool, s
         return CommandOutput::line(style.value(line), code);
     }
     if !job.status.is_ended() {
-        let mut answer = answer.clone();
-        if style.terminal {
-            answer.job.reason = job.reason.as_ref().map(|reason| CauseCodes::from_job(line, job).reword(reason));
-        }
-        return CommandOutput::line(status_line(&answer, style.terminal), code);
+        return CommandOutput::line(status_line(answer, style.terminal), code);
     }
     let mut shown = CommandOutput { code, ..CommandOutput::default() };
     match (&ran, &job.result) {
@@ -245,7 +240,13 @@ pub(crate) mod tests {
         let result = Json::new(result);
         let reason = Some(reason.to_owned()).filter(|reason| !reason.is_empty());
         let job = JobView { result, reason, ..job(status) };
-        super::job(&JobAnswer { task: JobTask::Submit, duplicate: false, job }, "LINE", PLAIN, shell, streamed)
+        super::job(
+            &JobAnswer { task: JobTask::Submit, duplicate: false, job, codes: Default::default() },
+            "LINE",
+            PLAIN,
+            shell,
+            streamed,
+        )
     }
 
     fn conclusion(out: &str, err: &str, code: u8) -> CommandOutput {
@@ -311,7 +312,8 @@ pub(crate) mod tests {
 
     #[test]
     fn json_output_is_the_raw_response() {
-        let answer = JobAnswer { task: JobTask::Result, duplicate: false, job: job(JobStatus::Nok) };
+        let answer =
+            JobAnswer { task: JobTask::Result, duplicate: false, job: job(JobStatus::Nok), codes: Default::default() };
         let style = OutputStyle { json: true, ..PLAIN };
         assert_eq!(super::job(&answer, "{\"A\":1.50}", style, false, false), conclusion("{\"A\":1.50}\n", "", 1));
     }
@@ -319,7 +321,7 @@ pub(crate) mod tests {
     #[test]
     fn a_status_line_shows_attempt_reason_and_duplicate_without_control_characters() {
         let job = JobView { attempt: 2, reason: Some("lost\n\u{1b}[2J".to_owned()), ..job(JobStatus::Delayed) };
-        let answer = JobAnswer { task: JobTask::Submit, duplicate: true, job };
+        let answer = JobAnswer { task: JobTask::Submit, duplicate: true, job, codes: Default::default() };
         assert_eq!(
             status_line(&answer, false),
             "a-1-1 DELAYED, attempt 2: lost \\u001b[2J, submitted before with this key"

@@ -6,10 +6,9 @@ use std::time::Duration;
 use comfy_table::{Cell, CellAlignment, Color, ContentArrangement, Row, Table, presets};
 use mutirao_group::GroupStanding;
 use mutirao_os::PROGRAM;
-use mutirao_wire::node_notes::{LoadField, RegistryNotes};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{GroupRole, NodeEntry, Permille, Status, status_words};
+use mutirao_wire::{GroupRole, LoadField, NodeEntry, Permille, Status, status_words};
 
 use crate::cli::member::workers;
 use crate::cli::node::detail::{self, TableDetail};
@@ -81,10 +80,9 @@ const HEARTBEATS: TableColumns = TableColumns {
 };
 
 /// Builds a peer's table row. `since` is the age of the data, and is added to the last-seen time.
-pub(crate) fn peer_row(entry: &NodeEntry, notes: &RegistryNotes, since: Duration) -> PeerRow {
+pub(crate) fn peer_row(entry: &NodeEntry, since: Duration) -> PeerRow {
     let load = entry.load.as_ref();
-    let notes = notes.of(entry);
-    let reported = |field, text: Option<String>| match notes.has_reported(field) {
+    let reported = |field, text: Option<String>| match entry.has_reported(field) {
         true => text.unwrap_or_default(),
         false => UNREPORTED.to_owned(),
     };
@@ -161,7 +159,7 @@ pub(crate) fn live(view: &ConsoleView, address: &str, viewport: Viewport) -> Vec
 /// Renders the minimal table: the node's identity and the status of its peers.
 fn heartbeat_table(view: &ConsoleView, address: &str, viewport: Viewport) -> Vec<String> {
     let row = |entry| {
-        let [name, address, _, status, seen, ..] = peer_row(entry, &view.notes, view.taken_at.elapsed());
+        let [name, address, _, status, seen, ..] = peer_row(entry, view.taken_at.elapsed());
         [name, address, status, seen]
     };
     let rows: Vec<[String; 4]> = view.nodes.iter().map(row).collect();
@@ -182,9 +180,7 @@ fn full_table(view: &ConsoleView, address: &str, viewport: Viewport) -> Vec<Stri
     let mut lines = vec![fit(&header(view, address), viewport.width), load_text(view, viewport.width)];
     // Don't mark the Raft leader until a feature that needs consensus is used.
     let shows_leader = is_fixed || view.group.is_some();
-    let row = |entry: &NodeEntry| {
-        peer_row(&NodeEntry { leads: entry.leads && shows_leader, ..entry.clone() }, &view.notes, since)
-    };
+    let row = |entry: &NodeEntry| peer_row(&NodeEntry { leads: entry.leads && shows_leader, ..entry.clone() }, since);
     let nodes: Vec<PeerRow> = view.nodes.iter().map(row).collect();
     let Some(farm) = &view.farm else {
         if nodes.is_empty() {
@@ -423,7 +419,6 @@ pub(crate) fn fit(text: &str, width: u16) -> String {
 #[cfg(test)]
 mod tests {
     use mutirao_state_machine::FarmView;
-    use mutirao_wire::node_notes::NodeNotes;
     use mutirao_wire::{Event, EventKind, ServerId, ServiceName, WorkerState, WorkerView};
 
     use super::*;
@@ -452,6 +447,8 @@ mod tests {
             services: vec![ServiceName::new("sleep").unwrap()],
             last_seen: Duration::from_millis(300),
             reason: String::new(),
+            resources: None,
+            facts: Box::default(),
         };
         let farm = FarmView { local: count, workers: (0..count).map(worker).collect(), ..FarmView::default() };
         ConsoleView { farm: Some(farm), ..view }
@@ -476,9 +473,8 @@ mod tests {
     #[test]
     fn a_value_that_the_peer_has_not_reported_is_a_question_mark() {
         let mut view = ConsoleView { detail: TableDetail::Work, ..many(1) };
-        let notes = NodeNotes { unreported: vec![LoadField::Cpu], ..NodeNotes::default() };
-        view.notes = [(view.nodes[0].address.clone(), notes)].into_iter().collect();
-        let [.., cpu, pending, _, _] = peer_row(&view.nodes[0], &view.notes, Duration::ZERO);
+        view.nodes[0].unreported = vec![LoadField::Cpu];
+        let [.., cpu, pending, _, _] = peer_row(&view.nodes[0], Duration::ZERO);
         assert_eq!([cpu, pending], ["?", "0"]);
         assert!(live(&view, "x", VIEWPORT).iter().any(|line| line.starts_with("?: ")));
     }
@@ -630,24 +626,33 @@ mod tests {
         );
         let mut worker = ConsoleView { farm: None, ..many(0) };
         assert_eq!(live(&worker, "x", VIEWPORT)[2], "looking for a master");
-        worker.condition.on_event(&event(EventKind::Stopping), None);
+        worker.condition.on_event(&event(EventKind::Stopping));
         assert_eq!(live(&worker, "x", VIEWPORT)[2], "stopped");
     }
 
     fn event(kind: EventKind) -> Event {
-        Event { seq: 1, kind, server_id: None, address: None, detail: String::new() }
+        Event {
+            seq: 1,
+            kind,
+            server_id: None,
+            address: None,
+            detail: String::new(),
+            job_id: None,
+            loan_id: None,
+            facts: Box::default(),
+        }
     }
 
     #[test]
     fn the_header_names_the_missing_voters_until_the_majority_is_back() {
         let mut view = ConsoleView { group: Some(GroupStanding { role: GroupRole::Candidate, term: 5 }), ..idle() };
         let facts = mutirao_wire::facts::Facts { missing: vec!["beta".to_owned()], ..Default::default() };
-        view.condition.on_event(&event(EventKind::QuorumLost), Some(&facts));
+        view.condition.on_event(&Event { facts: Box::new(facts), ..event(EventKind::QuorumLost) });
         let lines = adapted(view.clone());
         assert_eq!(lines[0], "alpha ab12cd34 h:1 no majority without beta");
         assert!(lines.iter().any(|line| line.starts_with("no majority: ")), "{lines:#?}");
         assert!(live(&view, "x", VIEWPORT)[0].ends_with("stands at term 5; no majority without beta"));
-        view.condition.on_event(&event(EventKind::QuorumBack), None);
+        view.condition.on_event(&event(EventKind::QuorumBack));
         assert_eq!(adapted(view)[0], "alpha ab12cd34 h:1 no leader: election at term 5");
     }
 

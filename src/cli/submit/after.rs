@@ -8,7 +8,6 @@ use mutirao_client::connection::Connection;
 use mutirao_client::failover::is_standby;
 use mutirao_client::question::question;
 use mutirao_client::waiting::status_query;
-use mutirao_wire::cause::CauseCodes;
 use mutirao_wire::{
     Address, BatchesAnswer, Body, ErrorCode, JobAnswer, JobId, JobRef, MAX_AFTER, NamesQuery, OPEN_PREFIX, ServiceName,
 };
@@ -27,11 +26,8 @@ struct DependencyCounts {
 fn counts_at(connection: &mut Connection, name: &ServiceName) -> Result<DependencyCounts, AskError> {
     let id = JobId::new(name.as_str()).expect("a name has only characters that an id may have");
     match question::<JobAnswer>(connection, status_query(JobRef::Id(id), None), Duration::ZERO) {
-        Ok((lines, answer)) => {
-            return Ok(DependencyCounts {
-                jobs: 1,
-                delayed: is_standby(&CauseCodes::from_job(&lines[0], &answer.job)).into(),
-            });
+        Ok((_, answer)) => {
+            return Ok(DependencyCounts { jobs: 1, delayed: is_standby(&answer.codes).into() });
         }
         Err(error) if error.is_code(&ErrorCode::NotFound) => {}
         Err(error) => return Err(error),

@@ -100,7 +100,7 @@ pub(super) fn yield_to_signal_thread() {
 fn cancel(master: &mut Connection, job: &JobRef) -> Result<(), String> {
     let started_at = Instant::now();
     loop {
-        let reply = ask_about(master, job, &Body::Cancel(job.clone())).map_err(|error| error.to_string())?;
+        let reply = ask_about(master, job, &Body::cancel(job.clone())).map_err(|error| error.to_string())?;
         let Body::Error(error) = reply.message.body else { return Ok(()) };
         match error.code {
             // The job has just finished by itself.

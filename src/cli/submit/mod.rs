@@ -35,11 +35,10 @@ use mutirao_client::waiting::{JobWaiter, check_no_worker};
 use mutirao_conventions::software;
 use mutirao_files::attached::WHOLE_DIRECTORY;
 use mutirao_os::PROGRAM;
-use mutirao_wire::BatchName;
 use mutirao_wire::batch::digest;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{quoted_line, shell_word};
-use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch};
+use mutirao_wire::{Address, BatchName, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch};
 
 use crate::cli::batch::printer::print_report;
 use crate::cli::node::option_source::{command_line, time_after_wait};
@@ -612,7 +611,12 @@ mod tests {
 
     fn answer(status: JobStatus, result: Option<&str>) -> ScriptStep {
         let job = JobView { result: result.and_then(Json::new), ..job(status) };
-        ScriptStep::Answer(Body::JobAnswer(Box::new(JobAnswer { task: JobTask::Submit, duplicate: false, job })))
+        ScriptStep::Answer(Body::JobAnswer(Box::new(JobAnswer {
+            task: JobTask::Submit,
+            duplicate: false,
+            job,
+            codes: Default::default(),
+        })))
     }
 
     /// Runs the command against a scripted node. Returns the outcome and the SUBMITs that were sent.

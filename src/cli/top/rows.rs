@@ -10,7 +10,7 @@ use mutirao_dashboard::{
 };
 use mutirao_os::PROGRAM;
 use mutirao_sorted::{SliceOrder, SortedSet};
-use mutirao_wire::node_notes::LoadField;
+use mutirao_wire::LoadField;
 use mutirao_wire::text::counted;
 use mutirao_wire::time::age_text;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};

@@ -159,7 +159,7 @@ impl BatchSummary {
             merged.traffic = merged.traffic.plus(view.traffic);
             if merged.held.is_none() {
                 merged.held.clone_from(&view.held);
-                merged.sent_cause = view.sent_cause;
+                merged.cause = view.cause;
             }
             // Take the maximum, because a sum would count replicas twice.
             merged.gaps.expired = merged.gaps.expired.max(view.gaps.expired);

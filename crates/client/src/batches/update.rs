@@ -101,7 +101,7 @@ impl BatchUpdate {
     pub(crate) fn await_dependencies(&self, after: &After, until: Option<Instant>) {
         let is_busy = |name| match BatchSummary::fetch(&self.connection, Some(name)) {
             Ok(summary) => summary.answers.iter().flat_map(|answer| &answer.batches).any(|batch| {
-                let is_stuck = batch.cause() == Some(Cause::AwaitsRetry);
+                let is_stuck = batch.cause == Some(Cause::AwaitsRetry);
                 batch.gaps.is_growing() || !is_stuck && super::unfinished(&batch.counts) > 0
             }),
             Err(error) => error.is_unavailable(),

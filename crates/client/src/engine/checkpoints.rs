@@ -34,7 +34,7 @@ impl BatchRun {
         }
         update.warnings.exempt(&id);
         if !earlier.status.is_ended()
-            && let Err(error) = ask_about(&mut holder, &job, &Body::Cancel(job.clone()))
+            && let Err(error) = ask_about(&mut holder, &job, &Body::cancel(job.clone()))
             && !error.is_code(&ErrorCode::WrongState)
         {
             return Err(error.into());

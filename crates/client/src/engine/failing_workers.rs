@@ -4,7 +4,6 @@
 use std::time::{Duration, Instant};
 
 use mutirao_sorted::SortedSet;
-use mutirao_wire::facts::Facts;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, JobId, JobRef, JobStatus, JobView, WhyAnswer, WhyQuery};
 
@@ -46,8 +45,8 @@ impl FailingWorkers {
         let query = Body::Why(Box::new(WhyQuery::Job(JobRef::Id(job))));
         let answer = question::<WhyAnswer>(&mut exchange.client.duplicate(), query, Duration::ZERO);
         self.queried_at = Some(Instant::now());
-        let Ok((lines, answer)) = answer else { return };
-        let mut workers = Facts::of_failing_workers(&answer.why.unwrap_or_default(), Facts::from_lines(&lines));
+        let Ok((_, answer)) = answer else { return };
+        let mut workers = answer.failing_workers;
         workers.retain(|worker| worker.why.is_some() && self.reported.insert(worker.of.clone()));
         let reasons = Vec::from_iter(workers.iter().filter_map(|worker| worker.why.as_deref()).map(printable));
         if !reasons.is_empty() {

@@ -7,7 +7,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::cause::{Cause, CauseCodes};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Address, Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
 
@@ -281,8 +281,8 @@ impl StallReporter {
         let query = status_query(JobRef::Id(job.clone()), None);
         let answer = question::<JobAnswer>(&mut exchange.client.duplicate(), query, Duration::ZERO);
         self.since = Instant::now();
-        let Ok((lines, answer)) = answer else { return };
-        let codes = CauseCodes::from_job(&lines[0], &answer.job);
+        let Ok((_, answer)) = answer else { return };
+        let codes = answer.codes;
         if let Some(line) = stuck_job_note(&answer.job, &codes, exchange.masters()) {
             (exchange.show)(EngineEvent::Explanation(&line));
         }

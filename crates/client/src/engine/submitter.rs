@@ -390,7 +390,12 @@ mod tests {
                     NodeAction::Accept => {
                         let duplicate = take();
                         let job = queued();
-                        Body::JobAnswer(Box::new(JobAnswer { task: JobTask::Submit, duplicate, job }))
+                        Body::JobAnswer(Box::new(JobAnswer {
+                            task: JobTask::Submit,
+                            duplicate,
+                            job,
+                            codes: Default::default(),
+                        }))
                     }
                     NodeAction::AcceptAndClose => {
                         take();

@@ -387,7 +387,7 @@ mod tests {
             fixture.handle(Input::Tick);
             let (link, _) = fixture.opened.remove(0);
             fixture.link(link.0, "10.0.0.2:9102");
-            let answer = HeartbeatAnswer { server_id: id("SERVER_2"), presence: None };
+            let answer = HeartbeatAnswer { server_id: id("SERVER_2"), presence: None, details: None };
             fixture.receive(link.0, None, Body::HeartbeatAnswer(answer));
             fixture.take();
             fixture

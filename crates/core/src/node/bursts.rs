@@ -61,7 +61,7 @@ impl Node {
 /// Whether this message is a call, a submission or a job result, whose follow-up work can be deferred to the end of a
 /// burst.
 fn is_batchable(link: LinkId, message: &Message) -> bool {
-    let is_result = matches!(message.body.bare(), Body::WorkerStatus(status) if status.attempt.is_some());
+    let is_result = matches!(&message.body, Body::WorkerStatus(status) if status.attempt.is_some());
     !link.is_outbound() && (is_result || matches!(message.body, Body::Submit(_) | Body::SubmitWith(_) | Body::Call(_)))
 }
 

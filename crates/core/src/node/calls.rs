@@ -53,8 +53,7 @@ impl CallHandler<'_> {
             // All peers are asked, because the services in their last heartbeat may be out of date.
             let alive = self.registry.masters();
             let peers = self.members().entries(now).into_iter();
-            let notes = self.members().notes(now);
-            let masters = peers.filter(|peer| peer.role == Some(Role::Master) && !notes.of(peer).stopped_cleanly);
+            let masters = peers.filter(|peer| peer.role == Some(Role::Master) && !peer.stopped_cleanly);
             for server_id in masters.filter_map(|peer| peer.server_id) {
                 let distant = self.members().distant(&server_id);
                 let route = match alive.iter().find(|peer| peer.presence.server_id == server_id) {
@@ -327,7 +326,7 @@ mod tests {
                 load: LoadReport { cpu: Permille::new(peer_cpu), ..LoadReport::default() },
                 services: vec![offer("far"), offer("both")],
             };
-            let answer = HeartbeatAnswer { server_id: id("peer"), presence: Some(Box::new(presence)) };
+            let answer = HeartbeatAnswer { server_id: id("peer"), presence: Some(Box::new(presence)), details: None };
             let message = Message { id: Some(sequence), body: Body::HeartbeatAnswer(answer) };
             node.handle(Input::Message { link: peer, message }, at(1));
             node.handle(Input::LinkOpened { link: CLIENT, local, remote }, at(1));

@@ -4,9 +4,7 @@ use mutirao_queue::history::classify;
 use mutirao_queue::history::search::PendingPeer;
 use mutirao_state_machine::LogLevel;
 use mutirao_state_machine::links::Reply;
-use mutirao_wire::facts::Facts;
 use mutirao_wire::incident::{Incident, IncidentKind};
-use mutirao_wire::node_notes::RegistryNotes;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Event, HistoryQuery, Message, NodeEntry, Role, ServerId, Status, Unreached};
 
@@ -19,11 +17,8 @@ impl HistoryHandler<'_> {
     }
 
     /// Adds an event that is not about a job.
-    pub(super) fn record_event(&mut self, event: &Event, loan: Option<mutirao_wire::LoanId>, facts: Box<Facts>) {
+    pub(super) fn record_event(&mut self, event: Event) {
         if self.worker.is_some() {
-            if facts.master.is_some() {
-                self.outbox.last_join = Some((event.seq, facts));
-            }
             return;
         }
         let (_, is_worker) = classify(event.kind);
@@ -39,7 +34,7 @@ impl HistoryHandler<'_> {
                 self.history.record_lender(node, None);
             }
         }
-        self.history.add_event(event.kind, node, loan, &event.detail, Some(facts), self.own.now);
+        self.history.add_event(event.kind, node, event.loan_id, &event.detail, *event.facts, self.own.now);
     }
 
     /// Logs an incident that affects an app, adds it to the history, and sends it to the clients that subscribe to
@@ -62,15 +57,13 @@ impl HistoryHandler<'_> {
     pub(super) fn search(&mut self, reply: Reply, query: HistoryQuery, now: Time) {
         let page = self.history.page(&query, &self.own.identity, &|number| self.queue.id(number), now);
         if query.local || query.since.is_some() {
-            let facts = page.entries.iter().filter_map(|entry| self.history.facts_of(entry)).collect();
-            return self.outbox.reply(&reply, Body::HistoryAnswer(Box::new(page)).with_facts(facts));
+            return self.outbox.reply(&reply, Body::HistoryAnswer(Box::new(page)));
         }
         let alive = self.registry.masters();
-        let notes: RegistryNotes = self.registry.notes().collect();
         let is_master = |peer: &NodeEntry| peer.role != Some(Role::Worker) && !peer.is_second_address();
         let peers = self.registry.view(now).into_iter().filter(is_master).map(|peer| {
             let native = alive.iter().find(|it| Some(&it.presence.server_id) == peer.server_id.as_ref());
-            let reason = match (notes.status_for_alerts(&peer), peer.role) {
+            let reason = match (peer.status_for_alerts(), peer.role) {
                 (Status::Unknown, _) => "that master has never answered",
                 (Status::Timeout, _) => "that master does not answer heartbeats",
                 (Status::Left, _) => "that master has left",

@@ -39,6 +39,8 @@ pub enum Input {
         link: LinkId,
         /// The human-readable reason.
         reason: String,
+        /// Whether the host has answered that nothing listens at the address.
+        is_port_closed: bool,
     },
     /// An established connection was closed by the other side or failed. Not sent for connections that the core closed.
     /// The core opens a new one if it needs one.

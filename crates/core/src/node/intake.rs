@@ -110,10 +110,9 @@ impl JobIntake<'_> {
         };
         let detail =
             format!("this master is {}, and has not accepted the job; {advice}", self.availability().state_name());
-        Some(
-            Body::Error(Box::new(ErrorAnswer::new("SUBMIT", ErrorCode::Stopping, detail)))
-                .with_cause(Cause::NotAccepted),
-        )
+        Some(Body::Error(Box::new(
+            ErrorAnswer::new("SUBMIT", ErrorCode::Stopping, detail).with_cause(Cause::NotAccepted),
+        )))
     }
 }
 

@@ -30,7 +30,6 @@ impl Core {
     /// Fails if the group or loan settings are out of range, or the stored group state is inconsistent.
     pub fn start(startup: Startup, wall: Duration, now: Time) -> Result<Core, InvalidInput> {
         let mut node = startup.into_node(wall, now)?;
-        node.outbox.has_causes = true;
         node.registry.enable_probes();
         Ok(Core { node, extra_outputs: VecDeque::new(), accepted_packets: 0, rejected_packets: 0 })
     }

@@ -5,11 +5,11 @@ use std::time::Duration;
 use mutirao_queue::queue::{QueueNotice, SubmitResult};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{JobNumber, LogLevel};
-use mutirao_wire::cause::{Cause, ExtraKeys};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, JobAnswer, JobOptions, JobRef, JobStatus, JobTask, MAX_WAIT, ResultQuery,
-    RetryRequest, Submit, Watch,
+    RetryAnswer, RetryRequest, Submit, Watch,
 };
 
 use super::outbox::stopping_error;
@@ -215,7 +215,9 @@ impl JobHandler<'_> {
         {
             return self.refuse(waiter, error, Cause::NeverCopied);
         }
-        let answer = |job| Box::new(JobAnswer { task: waiter.task, duplicate: waiter.duplicate, job });
+        let answer = |job| {
+            Box::new(JobAnswer { task: waiter.task, duplicate: waiter.duplicate, job, codes: Default::default() })
+        };
         let Some(mut answer) = self.queue.report().shown_view(number, now, false).map(answer) else {
             let mut error = ErrorAnswer::new(waiter.task.as_str(), ErrorCode::NotFound, "the job is no longer stored");
             error.retry = false;
@@ -251,12 +253,17 @@ impl JobHandler<'_> {
             job.reason =
                 Some(job.reason.take().map_or_else(|| ignored.clone(), |reason| format!("{reason}; {ignored}")));
         }
-        let body = if waiter.is_retry { Body::RetryAnswer(Box::new(answer.job)) } else { Body::JobAnswer(answer) };
-        self.answer_after_output(number, waiter, if let Some(codes) = codes { body.with_cause(codes) } else { body });
+        answer.codes = codes.unwrap_or_default();
+        let body = if waiter.is_retry {
+            Body::RetryAnswer(Box::new(RetryAnswer { job: answer.job, codes: answer.codes }))
+        } else {
+            Body::JobAnswer(answer)
+        };
+        self.answer_after_output(number, waiter, body);
     }
 
     fn refuse(&mut self, waiter: &Waiter, error: ErrorAnswer, cause: Cause) {
-        self.outbox.reply(&waiter.reply, Body::Error(Box::new(waiter.refusal(error))).with_cause(cause));
+        self.outbox.reply_error(&waiter.reply, waiter.refusal(error).with_cause(cause));
     }
 
     /// Sends errors to the clients that are waiting for jobs to finish, because this node is stopping.
@@ -342,7 +349,7 @@ impl JobHandler<'_> {
                     detail.push_str("; ");
                     detail.push_str(&description);
                 }
-                self.outbox.event_about(ExtraKeys::Job(job), kind, None, detail);
+                self.outbox.job_event(job, kind, detail);
             }
         }
     }

@@ -150,8 +150,7 @@ impl Lending<'_> {
                         view.epoch = Some(Epoch { generation: 0, counter: record.loan.assignment_epoch });
                     }
                 }
-                let facts = self.slots.iter().flat_map(|slots| slots.loan_facts(&answer.loans)).collect();
-                self.outbox.reply(&reply, Body::LoansAnswer(Box::new(answer)).with_facts(facts));
+                self.outbox.reply(&reply, Body::LoansAnswer(Box::new(answer)));
             }
             _ => self.outbox.skip_answer(&reply),
         }

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LogLevel, Outbox, StateMachine};
-use mutirao_wire::facts::EventDetail;
-use mutirao_wire::message_text::for_display::LOAN_MESSAGE;
+use mutirao_wire::facts::{EventDetail, Facts};
+use mutirao_wire::log_text::LOAN_MESSAGE;
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, RequestId, ServerId};
 
@@ -153,7 +153,10 @@ impl StateMachine for LogLimiter {
             let more = format!("and {suppressed} more like it");
             match category {
                 LogCategory::Lines(label) => self.out.log(level, format!("{label}: {more}")),
-                LogCategory::Refusals(peer) => self.out.event(EventKind::LoanRefused, Some(peer), more),
+                LogCategory::Refusals(peer) => {
+                    let facts = Facts { omitted: Some(suppressed), ..Facts::default() };
+                    self.out.event(EventKind::LoanRefused, Some(peer), facts.with_text(more));
+                }
                 LogCategory::Other => self.out.log(level, format!("{suppressed} more log lines were omitted")),
             }
         }

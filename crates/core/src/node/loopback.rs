@@ -85,7 +85,6 @@ impl LoopbackTranslator {
                 let members = answer.leader.iter_mut().chain(&mut answer.voters).chain(&mut answer.learners);
                 members.for_each(|member| replace(&mut member.address));
             }
-            Body::Explained(explained) => self.translate(&mut explained.0, host),
             Body::MembersAnswer(answer) => answer.members.iter_mut().for_each(|(it, _)| replace(&mut it.address)),
             Body::Admission(admission) => admission.members.iter_mut().for_each(|it| replace(&mut it.address)),
             _ => {}

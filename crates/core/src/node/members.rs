@@ -11,15 +11,12 @@ use mutirao_peers::gossip::GossipMember;
 use mutirao_peers::peer::GossipStatus;
 use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_state_machine::{FULL_MESH_LIMIT, LinkId};
-use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::gossip::{State, WebServer};
-use mutirao_wire::message_text::for_display::{GOSSIP_ALIVE, GOSSIP_SUSPECTED};
-use mutirao_wire::node_notes::{NodeNotes, RegistryNotes};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
-    Address, Body, DRAINED, ErrorAnswer, ErrorCode, EventKind, Learnt, NODES_PAGE, NodeEntry, NodesAnswer, NodesQuery,
-    Role, ServerId, ServiceName, ServiceOffer, Status,
+    Address, Body, ErrorAnswer, ErrorCode, EventKind, Learnt, NODES_PAGE, NodeEntry, NodesAnswer, NodesQuery, Role,
+    ServerId, ServiceName, ServiceOffer, Status,
 };
 
 use super::subjects::{ClusterMembers, Peers};
@@ -57,13 +54,6 @@ impl<'a> ClusterMembers<'a> {
         let mut entries = self.rows(now);
         entries.retain(|entry| !entry.is_second_address());
         entries
-    }
-
-    /// The further keys of the entries in `NODES`.
-    pub(super) fn notes(&self, now: Time) -> RegistryNotes {
-        let stopped = NodeNotes { stopped_cleanly: true, ..NodeNotes::default() };
-        let unseen = self.other_members().filter(|member| self.has_left_long_ago(member, now));
-        self.registry.notes().chain(unseen.map(|member| (member.profile.address.clone(), stopped.clone()))).collect()
     }
 
     /// Whether gossip says that a named peer, which has never answered this node, left more than the timeout ago.
@@ -118,7 +108,8 @@ impl<'a> ClusterMembers<'a> {
         {
             // Clear the load score, so that no client is redirected to the drained master.
             entry.score = None;
-            entry.reason = format!("{DRAINED}; {}", entry.reason);
+            entry.is_drained = true;
+            entry.reason = format!("drained by an operator; {}", entry.reason);
         }
         entries
     }
@@ -140,11 +131,7 @@ impl<'a> ClusterMembers<'a> {
         }
         let more = nodes.len() > NODES_PAGE;
         nodes.truncate(NODES_PAGE);
-        let drained = nodes.iter().filter(|it| it.server_id.as_ref().is_some_and(|id| self.drains.has_master(id)));
-        let facts = drained.map(|it| Facts { of: it.key.clone(), is_drained: true, ..Facts::default() }).collect();
         Body::NodesAnswer(Box::new(NodesAnswer { server_id: self.own.identity.server_id.clone(), nodes, more }))
-            .with(ExtraKeys::Nodes(self.notes(now)))
-            .with_facts(facts)
     }
 
     /// Whether a native master may be down, because gossip suspects it or the connection to it was lost.
@@ -204,18 +191,21 @@ impl<'a> ClusterMembers<'a> {
             score: None,
             learnt: Learnt::Heartbeat,
             reason: self.reason_for(member, now),
+            stopped_cleanly: member.state == State::Left,
+            unreported: Vec::new(),
+            is_drained: false,
         }
     }
 
     fn reason_for(&self, member: &GossipMember, now: Time) -> String {
         let rest = match member.state {
-            State::Alive => return GOSSIP_ALIVE.to_owned(),
+            State::Alive => return "alive according to gossip".to_owned(),
             State::Left => return format!("said goodbye {} s ago", Seconds(now.since(member.since))),
             State::Suspect | State::Refused => "may be down, waiting for a response",
             State::Timeout => "it did not respond in time",
         };
         let when = member.suspicion.as_ref().map_or(member.since, |(_, when)| *when);
-        format!("{GOSSIP_SUSPECTED}{} {} s ago; {rest}", self.accuser_of(member), Seconds(now.since(when)))
+        format!("suspected by {} {} s ago; {rest}", self.accuser_of(member), Seconds(now.since(when)))
     }
 
     fn accuser_of(&self, member: &GossipMember) -> String {
@@ -245,7 +235,8 @@ impl Peers<'_> {
             && self.cluster.published.insert(id.clone(), status) != Some(status)
             && let Some((_, kind)) = EVENTS.into_iter().find(|(of, _)| *of == status)
         {
-            self.outbox.event(kind, Some(id.clone()), Some(address.clone()), reason.clone());
+            let detail = Facts { is_from_gossip: true, ..Facts::default() }.with_text(reason.clone());
+            self.outbox.event(kind, Some(id.clone()), Some(address.clone()), detail);
         }
         if self.cluster.is_large {
             match status {

@@ -107,8 +107,6 @@ use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{
     Command, Config, Identity, LinkId, Outcome, Output, RunId, StateMachine, StoredJob, Timer,
 };
-use mutirao_wire::cause::Cause;
-use mutirao_wire::message_text;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, EventKind, LoadAnswer, Message};
 use mutirao_worker::WorkerMachine;
@@ -316,7 +314,10 @@ impl Node {
             Input::LinkOpened { link, .. } if is_for_requests(link) => {
                 self.on_request_link(link, LinkEvent::Opened, now)
             }
-            Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason } if is_for_requests(link) => {
+            Input::LinkRefused { link, reason, is_port_closed: true } if is_for_requests(link) => {
+                self.on_request_link(link, LinkEvent::PortClosed(reason), now)
+            }
+            Input::LinkRefused { link, reason, .. } | Input::LinkClosed { link, reason } if is_for_requests(link) => {
                 self.on_request_link(link, LinkEvent::Closed(reason), now)
             }
             Input::Message { link, message } if is_for_requests(link) => {
@@ -328,7 +329,9 @@ impl Node {
                     slots.on_opened(link, now);
                 }
             }
-            Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason } if LinkOwner::Slots.owns(link) => {
+            Input::LinkRefused { link, reason, .. } | Input::LinkClosed { link, reason }
+                if LinkOwner::Slots.owns(link) =>
+            {
                 self.on_link_closed(link, &reason, now)
             }
             Input::LinkOpened { link, local, remote } => {
@@ -345,10 +348,13 @@ impl Node {
                     _ => {}
                 }
             }
-            Input::LinkRefused { link, reason } if self.outgoing.owns_link(link) => {
+            Input::LinkRefused { link, reason, is_port_closed } if self.outgoing.owns_link(link) => {
+                if is_port_closed {
+                    self.outgoing.on_port_closed(link, &reason, now);
+                }
                 self.lending().on_outgoing_closed(link, &reason, now)
             }
-            Input::LinkRefused { link, reason } => match &mut self.worker {
+            Input::LinkRefused { link, reason, .. } => match &mut self.worker {
                 Some(worker) if worker.is_session(link) => worker.on_connect_failed(link, &reason, now),
                 _ => self.registry.on_connect_failed(link, reason, now),
             },
@@ -442,26 +448,13 @@ impl Node {
     fn on_run_finished(&mut self, run: RunId, outcome: Outcome, now: Time) {
         match (CallKey::from_run_id(run), &mut self.worker) {
             (Some(call), _) => self.calls.on_result(call, None, outcome, now),
-            (None, Some(worker)) => {
-                if !self.outbox.has_causes
-                    && matches!(&outcome, Outcome::Failed { detail, .. } if message_text::is_terminated(detail))
-                {
-                    worker.set_failure_cause(run, Cause::Terminated);
-                }
-                worker.finished(run, outcome, now);
-            }
+            (None, Some(worker)) => worker.finished(run, outcome, now),
             (None, None) => {}
         }
     }
 
     /// The next output, or `None` if nothing is left to do.
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
-        if !self.outbox.has_causes
-            && let Output::Send { message, .. } | Output::Answer { message: Some(message), .. } =
-                self.outbox.outputs.front_mut()?
-        {
-            message.body.take_extra();
-        }
         self.outbox.outputs.pop_front()
     }
 

@@ -15,8 +15,8 @@ use mutirao_state_machine::attempts::{AttemptLoss, WorkerProcessHistory};
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::{OutboundRequest, RequestOutcome};
 use mutirao_state_machine::{LogLevel, Output, lost_after};
-use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::exercise::ExerciseQuery;
+use mutirao_wire::log_text::with_counts;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, ErrorAnswer, ErrorCode, EventKind, LoanAction, Message, ServerId, WorkerMove};
 
@@ -282,12 +282,9 @@ impl Node {
             LoanNotice::Stop { worker, reason } => self.farm.stop_using(&worker, &reason, now),
             LoanNotice::Changed { kind, worker, peer, loan, detail, facts } => {
                 let LoanCounts { local, lent, borrowed } = self.roster().counts();
-                let detail = format!("{detail}; {local} own workers here, {lent} lent, {borrowed} borrowed");
-                let detail = facts.with_text(detail);
+                let detail = facts.with_text(with_counts(&detail, local, lent, borrowed));
                 match (kind, worker, peer, loan) {
-                    (kind, worker, _, Some(loan)) => {
-                        self.outbox.event_about(ExtraKeys::Loan(loan), kind, worker, detail)
-                    }
+                    (kind, worker, _, Some(loan)) => self.outbox.loan_event(loan, kind, worker, detail),
                     (EventKind::LoanRefused, None, Some(peer), None) => {
                         self.outbox.emit_loan_refused(peer, detail, now)
                     }
@@ -412,7 +409,7 @@ impl Node {
 
     pub(super) fn on_follow_up(&mut self, next: FollowUp, now: Time) {
         match next {
-            FollowUp::Record(event, loan, facts) => self.history_handler().record_event(&event, loan, facts),
+            FollowUp::Record(event) => self.history_handler().record_event(event),
             FollowUp::Close(link) => self.close(link, now),
             FollowUp::Serve(reply, request) => self.serve(reply, request, now),
             FollowUp::Resume(pending, answer) => self.course.resume(pending, answer),

@@ -10,11 +10,11 @@ use mutirao_queue::history::classify;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::links::{LinkTable, Reply};
 use mutirao_state_machine::{Config, LinkId, LogLevel, Outbox, Output, StateMachine};
-use mutirao_wire::cause::ExtraKeys;
-use mutirao_wire::facts::{EventDetail, Facts};
+use mutirao_wire::facts::EventDetail;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Address, Body, ErrorAnswer, ErrorCode, Event, EventKind, HistoryKind, LoanId, Message, RequestId, ServerId, Turn,
+    Address, Body, ErrorAnswer, ErrorCode, Event, EventKind, HistoryKind, JobId, LoanId, Message, RequestId, ServerId,
+    Turn,
 };
 
 use super::log_limiter::LogLimiter;
@@ -35,20 +35,15 @@ pub(super) struct NodeOutbox {
     pub(super) decisions: DecisionLog,
     /// Heartbeats answered since the start.
     pub(super) heartbeats: u64,
-    /// Whether inputs and outputs carry cause codes. False if a program drives the library's public `Node` itself.
-    pub(super) has_causes: bool,
     /// Requests in the course's 2026/2 protocol that are waiting for the farm or the queue to answer.
     suspended: SortedMap<(LinkId, RequestId), PendingCourseRequest>,
-    /// On a worker, the sequence number and structured details of its latest `WORKER_JOINED` event. They are kept here
-    /// because a worker has no history.
-    pub(super) last_join: Option<(u64, Box<Facts>)>,
 }
 
 /// Work that a handler defers to the node.
 #[derive(Debug)]
 pub(super) enum FollowUp {
-    /// Add this event to the history, with its associated loan.
-    Record(Event, Option<LoanId>, Box<Facts>),
+    /// Add this event to the history.
+    Record(Event),
     /// Close this link, and notify the state machines.
     Close(LinkId),
     /// Serve this request, which was translated from a classroom dialect.
@@ -124,37 +119,30 @@ impl NodeOutbox {
         address: Option<Address>,
         detail: impl Into<EventDetail>,
     ) {
-        let EventDetail { text: detail, facts } = detail.into();
-
-        let event = self.events.new_event(kind, server_id, address, detail);
-        self.publish(event, facts, None);
+        let event = self.events.new_event(kind, server_id, address, detail.into());
+        self.publish(event);
     }
 
-    /// Publishes an event about a job or a loan.
-    pub(super) fn event_about(
-        &mut self,
-        about: ExtraKeys,
-        kind: EventKind,
-        worker: Option<ServerId>,
-        detail: impl Into<EventDetail>,
-    ) {
-        let EventDetail { text: detail, facts } = detail.into();
+    /// Publishes an event about a job.
+    pub(super) fn job_event(&mut self, job: JobId, kind: EventKind, detail: String) {
+        let event = self.events.new_event(kind, None, None, detail.into());
+        self.publish(Event { job_id: Some(job), ..event });
+    }
+
+    /// Publishes an event about a loan.
+    pub(super) fn loan_event(&mut self, loan: LoanId, kind: EventKind, worker: Option<ServerId>, detail: EventDetail) {
         let event = self.events.new_event(kind, worker, None, detail);
-        self.publish(event, facts, Some(about));
+        self.publish(Event { loan_id: Some(loan), ..event });
     }
 
-    fn publish(&mut self, event: Event, facts: Box<Facts>, about: Option<ExtraKeys>) {
-        let sent = (*facts != Facts::default()).then(|| Facts { of: event.seq.to_string(), ..(*facts).clone() });
+    fn publish(&mut self, event: Event) {
         // The history gets finished jobs directly from the queue.
         if classify(event.kind).0 != HistoryKind::Job {
-            let loan = if let Some(ExtraKeys::Loan(loan)) = &about { Some(loan.clone()) } else { None };
-            self.follow_ups.push_back(FollowUp::Record(event.clone(), loan, facts));
+            self.follow_ups.push_back(FollowUp::Record(event.clone()));
         }
         for link in self.events.streams() {
-            let body = Body::Event(Box::new(event.clone()));
-            let body = if let Some(about) = &about { body.with(about.clone()) } else { body };
-            let body = body.with_facts(Vec::from_iter(sent.clone()));
-            self.outputs.push_back(Output::Send { link, message: Message::plain(body) });
+            let message = Message::plain(Body::Event(Box::new(event.clone())));
+            self.outputs.push_back(Output::Send { link, message });
         }
         self.outputs.push_back(Output::Event(event));
     }
@@ -192,7 +180,7 @@ impl NodeOutbox {
         let Some(pending) = reply.id.clone().and_then(|id| self.suspended.remove(&(reply.link, id))) else {
             return body;
         };
-        self.follow_ups.push_back(FollowUp::Resume(Box::new(pending), body.map(|body| body.bare().clone())));
+        self.follow_ups.push_back(FollowUp::Resume(Box::new(pending), body));
         None
     }
 

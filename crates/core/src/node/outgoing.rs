@@ -7,7 +7,7 @@ use mutirao_loans::whole::{LoanParty, LoanRequestToken, WorkerLoans};
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::{OutboundRequest, RequestFailure, RequestOutcome, RequestPolicy};
 use mutirao_state_machine::{Effect, LinkId, LogLevel, Output, StateMachine};
-use mutirao_wire::message_text::for_display::LOAN_MESSAGE;
+use mutirao_wire::log_text::LOAN_MESSAGE;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, LoanAnswer, Message, RequestId, ServerId, WorkerMove};
 

@@ -39,7 +39,8 @@ impl WorkerSide<'_> {
             ResultFormat::Status => {
                 let worker = Some(own);
                 let result = Some(result);
-                let status = WorkerStatus { worker, attempt: None, ok: true, result, detail: None, retry: false };
+                let status =
+                    WorkerStatus { worker, attempt: None, ok: true, result, detail: None, retry: false, cause: None };
                 Body::WorkerStatus(Box::new(status))
             }
         };

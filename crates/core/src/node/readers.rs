@@ -343,7 +343,6 @@ impl JobHandler<'_> {
 mod tests {
     use crate::Input;
     use mutirao_state_machine::{Config, Identity, Output, QueueConfig};
-    use mutirao_wire::cause::ExtraKeys;
     use mutirao_wire::{
         Durability, JobId, NativeWorker, ResultQuery, ServerId, ServiceName, ServiceOffer, Submit, WorkerAlive,
     };
@@ -463,10 +462,17 @@ mod tests {
     fn a_job_waits_for_a_slow_reader_and_buffers_its_output_for_a_stalled_one() {
         let (mut bench, job) = watched();
         bench.feed(Input::LinkClosed { link: TEXT_CLIENT, reason: "gone".to_owned() });
-        let query = |wait, output| Body::Result(Box::new(ResultQuery { job: JobRef::Id(job.clone()), wait, output }));
+        let query = |wait, output| {
+            Body::Result(Box::new(ResultQuery { job: JobRef::Id(job.clone()), wait, output, cursor: None }))
+        };
         let cursor = |through| {
             let cursor = OutputCursor { reader: "r".to_owned(), attempt: 1, through, is_here: true, is_done: false };
-            query(None, Watch::No).with(ExtraKeys::Cursor(cursor))
+            Body::Result(Box::new(ResultQuery {
+                job: JobRef::Id(job.clone()),
+                wait: None,
+                output: Watch::No,
+                cursor: Some(cursor),
+            }))
         };
         let piece = |nth: u64| Body::JobOutput(Box::new(output(&job, nth * 65_536, vec![b'x'; 65_536])));
         bench.receive(CLIENT, cursor(0));

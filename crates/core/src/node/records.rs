@@ -47,7 +47,7 @@ impl JobHandler<'_> {
         for record in &mut page.jobs {
             let number = self.queue.number(&record.view.job_id);
             if let Some((codes, why)) = number.and_then(|number| self.waits().why_queued(number)) {
-                record.sent_codes = codes;
+                record.codes = codes;
                 record.view.reason = Some(why);
             }
         }

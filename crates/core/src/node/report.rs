@@ -253,7 +253,7 @@ mod tests {
         // The first peer answers like a third-party program. The second never answers.
         let peer = harness.opened[0];
         harness.open_link(peer, "10.0.0.2:9101");
-        let answer = HeartbeatAnswer { server_id: ServerId::new("beta").unwrap(), presence: None };
+        let answer = HeartbeatAnswer { server_id: ServerId::new("beta").unwrap(), presence: None, details: None };
         harness.feed(Input::Message { link: peer, message: Message::plain(Body::HeartbeatAnswer(answer)) });
         harness.until(1000);
         harness.receive(a1, &native("a1", 3, "x"));
@@ -349,8 +349,7 @@ mod tests {
         let jobs = harness.jobs();
         assert_eq!((tasks.completed, tasks.failed), (jobs.counts.ok, jobs.counts.nok + jobs.counts.buried));
         assert_eq!(Some(tasks.oldest), jobs.oldest);
-        let Body::NodesAnswer(nodes) =
-            harness.node.members().nodes(&NodesQuery::default(), None, harness.now).bare().clone()
+        let Body::NodesAnswer(nodes) = harness.node.members().nodes(&NodesQuery::default(), None, harness.now).clone()
         else {
             panic!()
         };

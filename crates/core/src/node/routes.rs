@@ -4,8 +4,6 @@ use mutirao_loans::whole::LoanNotice;
 use mutirao_queue::history::search::HistorySearches;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Effect, LinkId, StateMachine};
-use mutirao_wire::cause::ExtraKeys;
-use mutirao_wire::message_text;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     AuthAnswer, Body, Epoch, ErrorAnswer, ErrorCode, JobOptions, JobTask, LoanAction, LoanId, Message, Permission,
@@ -21,10 +19,7 @@ use super::worker_side::{not_a_master, release_as_move};
 
 impl Node {
     pub(super) fn route_message(&mut self, link: LinkId, message: Message, now: Time) {
-        let Message { id, mut body } = message;
-        // A message's `Facts` (structured details) are only for display, so they are dropped here.
-        let has_details = matches!(body.bare(), Body::HeartbeatAnswer(_)) || !body.facts().is_empty();
-        let details = if has_details { body.take_extra() } else { None };
+        let Message { id, body } = message;
         if let Body::Course(envelope) = body {
             return self.on_course_message(link, *envelope, now);
         }
@@ -46,11 +41,7 @@ impl Node {
         }
         match body {
             Body::Heartbeat(heartbeat) => self.peers().on_heartbeat(link, id, heartbeat, now),
-            Body::HeartbeatAnswer(answer) => {
-                let details =
-                    if let Some(ExtraKeys::Heartbeat(details)) = details { details } else { Default::default() };
-                self.peers().on_heartbeat_answer(link, id.as_ref(), answer, details, now)
-            }
+            Body::HeartbeatAnswer(answer) => self.peers().on_heartbeat_answer(link, id.as_ref(), answer, now),
             Body::Leave { server_id } => self.peers().on_leave(link, id, &server_id, now),
             Body::HistoryAnswer(_) | Body::Error(_) if id.as_ref().is_some_and(HistorySearches::is_search_id) => {
                 self.searches.on_answer(link, id, body, now);
@@ -178,7 +169,7 @@ impl Node {
     pub(super) fn serve(&mut self, reply: Reply, body: Body, now: Time) {
         let link = reply.link;
         if (self.own.stopped || self.worker.is_some())
-            && let Some(error) = self.unavailable_error(link, body.bare())
+            && let Some(error) = self.unavailable_error(link, &body)
         {
             return self.outbox.reply_error(&reply, error);
         }
@@ -186,21 +177,18 @@ impl Node {
             Body::Submit(submit) => self.submit(reply, *submit, None, now),
             Body::SubmitWith(with) => self.submit(reply, with.submit, Some(&with.options), now),
             Body::WorkerStatus(status) => {
-                self.jobs().on_worker_status(reply, message_text::status_cause(&status), *status, now)
+                self.jobs().on_worker_status(reply, status.cause.unwrap_or_default(), *status, now)
             }
-            Body::Explained(explained) => match *explained {
-                (Body::WorkerStatus(status), ExtraKeys::CauseCodes(codes)) => {
-                    self.jobs().on_worker_status(reply, codes.cause(), *status, now)
-                }
-                (Body::Cancel(job), ExtraKeys::Sender(sender)) => self.jobs().cancel_by(reply, &job, &sender.user, now),
-                (Body::Result(query), ExtraKeys::Cursor(cursor)) => {
+            Body::Result(mut query) => {
+                if let Some(cursor) = query.cursor.take() {
                     self.jobs().update_cursor(link, &query.job, cursor);
-                    self.jobs().result(reply, &query, now);
                 }
-                (body, _) => self.serve(reply, body, now),
+                self.jobs().result(reply, &query, now);
+            }
+            Body::Cancel(cancel) => match &cancel.by {
+                Some(sender) => self.jobs().cancel_by(reply, &cancel.job, &sender.user, now),
+                None => self.jobs().change_job(reply, JobTask::Cancel, &cancel.job, now),
             },
-            Body::Result(query) => self.jobs().result(reply, &query, now),
-            Body::Cancel(job) => self.jobs().change_job(reply, JobTask::Cancel, &job, now),
             Body::Bury(job) => self.jobs().change_job(reply, JobTask::Bury, &job, now),
             Body::Retry(retry) => self.jobs().retry(reply, &retry, now),
             Body::Requeue(job) => self.jobs().requeue(&reply, &job, now),
@@ -325,7 +313,7 @@ impl Node {
             Body::Guests(_) | Body::Accounting(_) => is_worker(),
             Body::Call(_) | Body::Gossip(_) => stops(),
             Body::Why(_) | Body::Publish(_) | Body::Read(_) | Body::FleetChange(_) | Body::FleetLogs(_) => None,
-            Body::Course(_) | Body::Explained(_) => None,
+            Body::Course(_) => None,
             cluster_request!() | node_message!() | job_listing!() | plain_answer!() => None,
         }
     }

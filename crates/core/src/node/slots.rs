@@ -10,7 +10,6 @@ use mutirao_scheduler::{JobRequirements, queue_info_of, software_mismatches, why
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::links::Reply;
-use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::guests::is_starvation_report;
 use mutirao_wire::slots::{QualifiedMethod, SlotMessage, rerun_reason_in};
 use mutirao_wire::time::Time;
@@ -89,7 +88,7 @@ impl JobHandler<'_> {
                 self.on_worker_unfit(&attempt, &worker, cause, &detail, now)
             }
             SlotNotice::Changed { kind, worker, loan, detail, facts } => {
-                return self.outbox.event_about(ExtraKeys::Loan(loan), kind, Some(worker), facts.with_text(detail));
+                return self.outbox.loan_event(loan, kind, Some(worker), facts.with_text(detail));
             }
             SlotNotice::Lost { attempt, reason, loss } => {
                 let others = self.alternatives_for(&attempt);

@@ -159,7 +159,8 @@ impl DialectHandler<'_> {
             (Piggyback::Result(worker, result), false, Some(_)) => {
                 let worker = Some(worker);
                 let result = Some(result);
-                let status = WorkerStatus { worker, attempt: None, ok: true, result, detail: None, retry: true };
+                let status =
+                    WorkerStatus { worker, attempt: None, ok: true, result, detail: None, retry: true, cause: None };
                 self.outbox.redispatch(reply, Body::WorkerStatus(Box::new(status)));
             }
             (Piggyback::Ack(task), true, _) => {
@@ -181,7 +182,7 @@ impl DialectHandler<'_> {
     fn on_anonymous_peer_answer(&mut self, link: LinkId, now: Time) {
         if let Some(server_id) = self.registry.row_on(link).and_then(|row| ServerId::new(row.address.to_string())) {
             self.registry.set_answer_form(link, true, Vec::new());
-            self.registry.on_answer(link, None, HeartbeatAnswer { server_id, presence: None }, now);
+            self.registry.on_answer(link, None, HeartbeatAnswer { server_id, presence: None, details: None }, now);
         }
     }
 }

@@ -8,7 +8,6 @@ use mutirao_queue::queue::{Queue, ServiceCounts};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
-use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, UdpState};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -140,14 +139,16 @@ impl StatusReporter<'_> {
 
     pub(super) fn workers(&mut self, reply: &Reply, after: Option<&ServerId>, now: Time) {
         let not_offered = |worker: &ServerId| why_not_offered(self.slots.as_ref()?, self.farm, worker, now);
-        let (workers, facts, more) = self.farm.view_with_facts(after, &not_offered, now);
-        let mut resources = Vec::from_iter(workers.iter().map(|view| self.farm.listed_resources(&view.worker)));
-        for job in resources.iter_mut().flatten().flat_map(|it| &mut it.gpus).flat_map(|gpu| &mut gpu.jobs) {
+        let (mut workers, more) = self.farm.view_with_lending(after, &not_offered, now);
+        for worker in &mut workers {
+            worker.resources = self.farm.listed_resources(&worker.worker);
+        }
+        let resources = workers.iter_mut().flat_map(|worker| &mut worker.resources);
+        for job in resources.flat_map(|it| &mut it.gpus).flat_map(|gpu| &mut gpu.jobs) {
             let options = self.queue.number(&job.attempt.job_id).and_then(|number| self.queue.options_of(number));
             job.user = options.and_then(|options| options.owner.as_deref()).map(str::to_owned).or(job.user.take());
         }
         let answer = WorkersAnswer { server_id: self.own.identity.server_id.clone(), workers, more };
-        let body = Body::WorkersAnswer(Box::new(answer)).with(ExtraKeys::Resources(resources));
-        self.outbox.reply(reply, body.with_facts(facts));
+        self.outbox.reply(reply, Body::WorkersAnswer(Box::new(answer)));
     }
 }

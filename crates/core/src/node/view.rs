@@ -9,9 +9,7 @@ use mutirao_scheduler::{JobRequirements, WaitReason};
 use mutirao_state_machine::{Config, FarmView, Identity, JobNumber, LinkId};
 use mutirao_wire::apps::Endpoint;
 use mutirao_wire::credit::CreditTotals;
-use mutirao_wire::facts::Facts;
 use mutirao_wire::gossip::{State, WebServer};
-use mutirao_wire::node_notes::RegistryNotes;
 use mutirao_wire::slots::LoanSide;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -132,11 +130,6 @@ impl<'a> CoreView<'a> {
         self.node().registry(now)
     }
 
-    /// The further keys of those entries.
-    pub fn registry_notes(self, now: Time) -> RegistryNotes {
-        self.node().members().notes(now)
-    }
-
     /// The next time at which a LEFT peer is shown as TIMEOUT. No event announces that.
     pub fn next_shown_timeout(self, now: Time) -> Option<Time> {
         self.node().registry.next_shown_timeout(now)
@@ -185,16 +178,13 @@ impl<'a> CoreView<'a> {
     }
 
     /// Converts a recent event to a history entry, with names in place of ids.
-    pub fn event_entry(self, event: &mutirao_wire::Event) -> (mutirao_wire::HistoryEntry, Facts) {
+    pub fn event_entry(self, event: &mutirao_wire::Event) -> mutirao_wire::HistoryEntry {
         let node = self.node();
         let name = event.server_id.as_ref().and_then(|id| {
             let of_gossip = || Some(node.members().member(id)?.profile.name.as_str());
             node.registry.name_of(id).or_else(of_gossip).or_else(|| node.history.known_name(id))
         });
-        let (entry, facts) =
-            node.history.event_entry(event, name, &node.own.identity, &|number| node.queue.id(number), node.own.now);
-        let join = node.outbox.last_join.as_ref().filter(|(seq, _)| *seq == event.seq);
-        (entry, join.map_or(facts, |(_, facts)| (**facts).clone()))
+        node.history.event_entry(event, name, &node.own.identity, &|number| node.queue.id(number), node.own.now)
     }
 
     /// Whether new clients should be redirected to a web server with this load score.

@@ -11,7 +11,7 @@ use mutirao_wire::cause::{Cause, CauseCodes};
 use mutirao_wire::course::SUM_RANGE;
 use mutirao_wire::software::SoftwareAdvice;
 use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{BEFORE_FAILING, FailingWorker, ServiceName, message_text};
+use mutirao_wire::{FailingWorker, ServiceName};
 
 use super::slots::masters_offering;
 use super::subjects::WaitExplainer;
@@ -58,11 +58,6 @@ impl<'a> WaitExplainer<'a> {
             text += &clause;
             codes.help.push(Cause::BehindOwnBatch);
         }
-        debug_assert!(
-            matches!(cause, Cause::NoTime | Cause::Outlasted)
-                || [codes.cause(), Cause::NoPython].contains(&message_text::queued_causes(&text).cause()),
-            "earlier releases look for other words than: {text}"
-        );
         Some((codes, text + &self.describe_failing_workers(number)))
     }
 
@@ -163,7 +158,7 @@ impl<'a> WaitExplainer<'a> {
 
     /// A message suffix that lists the workers on which similar jobs are failing. Empty if there are none.
     pub(super) fn describe_failing_workers(&self, number: JobNumber) -> String {
-        self.failing_workers(number).iter().map(|it| BEFORE_FAILING.to_owned() + &it.reason).collect()
+        self.failing_workers(number).iter().map(|it| format!("; note that {}", it.reason)).collect()
     }
 
     /// The first few workers on which similar jobs are failing.

@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_state_machine::Identity;
-use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::slots::denial_in;
 use mutirao_wire::time::{Seconds, Time};
@@ -139,7 +138,6 @@ impl Explainer<'_> {
                     false => (Vec::new(), false),
                 };
                 let server_id = self.own.identity.server_id.clone();
-                let answer = Body::WhyAnswer(Box::new(WhyAnswer { server_id, why, decisions, more }));
                 let job = if let WhyQuery::Job(job) = query { self.queue.find(job) } else { None };
                 let failing = job.into_iter().flat_map(|number| self.waits().failing_workers(number));
                 let facts = failing.map(|it| Facts {
@@ -147,11 +145,9 @@ impl Explainer<'_> {
                     why: Some(self.with_names(it.reason, now)),
                     ..Facts::default()
                 });
-                let answer = match job.and_then(|number| self.waits().advice(number, now)) {
-                    Some(advice) => answer.with(ExtraKeys::Advice(advice)),
-                    None => answer,
-                };
-                answer.with_facts(facts.collect())
+                let advice = job.and_then(|number| self.waits().advice(number, now)).unwrap_or_default();
+                let failing_workers = facts.collect();
+                Body::WhyAnswer(Box::new(WhyAnswer { server_id, why, advice, failing_workers, decisions, more }))
             }
             Err(detail) => {
                 let mut error = ErrorAnswer::new("WHY", ErrorCode::NotFound, detail);
@@ -194,12 +190,7 @@ impl Explainer<'_> {
                 quote(job, MAX_QUOTE)
             ));
         };
-        let reason = self
-            .waits()
-            .why_queued(number)
-            .map(|(codes, reason)| codes.reword(&reason))
-            .or(view.reason)
-            .unwrap_or_default();
+        let reason = self.waits().why_queued(number).map(|(_, reason)| reason).or(view.reason).unwrap_or_default();
         let worker = view.worker.as_ref().map(|worker| format!(" on worker {worker}")).unwrap_or_default();
         let attempt = view.attempt;
         let past = self.queue.report().describe_wait(number, now).map(|past| format!("; {past}")).unwrap_or_default();

@@ -13,7 +13,6 @@ use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{Config, Identity, LinkId, LogLevel, Outbox, Outcome, StateMachine};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::facts::Facts;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Address, Attempt, Body, EventKind, Host, INSTANCES_PAGE, Instance, JobId, JobOrder, JobOutput, Json, Listens,
@@ -436,24 +435,23 @@ impl Farm {
 
     /// One page of up to [`WORKERS_PAGE`] workers with ids above `after`, and whether more follow.
     pub fn view(&self, after: Option<&ServerId>, now: Time) -> (Vec<WorkerView>, bool) {
-        let (views, _, more) = self.view_with_facts(after, &|_| None, now);
-        (views, more)
+        self.view_with_lending(after, &|_| None, now)
     }
 
-    /// Like [`Farm::view`], but also returns structured details (`Facts`) about the workers. `not_offered` returns the
-    /// reason why this master does not lend a given worker.
-    pub fn view_with_facts(
+    /// Like [`Farm::view`], but `not_offered` returns the reason why this master does not lend a given worker.
+    pub fn view_with_lending(
         &self,
         after: Option<&ServerId>,
         not_offered: &dyn Fn(&ServerId) -> Option<String>,
         now: Time,
-    ) -> (Vec<WorkerView>, Vec<Facts>, bool) {
+    ) -> (Vec<WorkerView>, bool) {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let mut rest = self.by_id.range::<ServerId, _>((from, Bound::Unbounded));
         let page = rest.by_ref().take(WORKERS_PAGE);
-        let (views, facts): (_, Vec<_>) =
-            page.filter_map(|(id, key)| Some(self.workers.get(key)?.view(not_offered(id), self.timeout, now))).unzip();
-        (views, facts.into_iter().flatten().collect(), rest.next().is_some())
+        let views = page
+            .filter_map(|(id, key)| Some(self.workers.get(key)?.view(not_offered(id), self.timeout, now)))
+            .collect();
+        (views, rest.next().is_some())
     }
 
     /// Counts the workers that offer a service and method, by state.

@@ -167,7 +167,8 @@ impl FarmHarness {
 
     fn status(&mut self, link: u64, worker: Option<&str>, attempt: Option<Attempt>, ok: bool) -> Vec<FarmEffect> {
         let reply = self.reply(link);
-        let status = WorkerStatus { worker: worker.map(id), attempt, ok, result: None, detail: None, retry: true };
+        let status =
+            WorkerStatus { worker: worker.map(id), attempt, ok, result: None, detail: None, retry: true, cause: None };
         self.report(reply, status);
         self.effects()
     }

@@ -16,7 +16,6 @@ use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::ring_map::RingMap;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_wire::facts::Facts;
-use mutirao_wire::guests::{AT_HOST, HAS_PREFIX, NOT_LENT};
 use mutirao_wire::needs::WorkerResources;
 use mutirao_wire::text::counted;
 use mutirao_wire::time::{Seconds, Time};
@@ -455,12 +454,7 @@ impl FarmWorker {
 
     /// The worker's entry in the list of workers, plus structured details if it reports its resources. `not_offered` is
     /// the reason why its master does not lend it.
-    pub(super) fn view(
-        &self,
-        not_offered: Option<String>,
-        timeout: Duration,
-        now: Time,
-    ) -> (WorkerView, Option<Facts>) {
+    pub(super) fn view(&self, not_offered: Option<String>, timeout: Duration, now: Time) -> WorkerView {
         // An attempt whose assignment has not been sent holds a slot, but is not running.
         let sent = self.running.values().filter(|running| running.gate.is_none()).count();
         // Attempts that are only uploading outputs do not count as running. Still count at least one, so that the
@@ -468,19 +462,22 @@ impl FarmWorker {
         let sent = sent.saturating_sub(self.upload_count()).max(sent.min(1));
         let running = u32::try_from(sent).unwrap_or(u32::MAX);
         let (status, mut reason) = self.state(timeout, now);
-        let mut facts = Facts { of: self.id.to_string(), ..Facts::default() };
+        let mut facts = Facts::default();
         if let Some(resources) = self.resources() {
             reason.extend(resources.time.map(|time| format!("; ends in {}", mutirao_wire::time::age_text(time.left))));
             facts.host = (self.name == self.id.short()).then(|| self.host.to_string());
             facts.not_lent = self.why_not_lendable().map(str::to_owned);
             facts.resources = Some(resources.to_string());
         }
-        reason.extend(facts.host.iter().map(|host| format!("{AT_HOST}{host}")));
-        reason.extend(facts.not_lent.iter().chain(&not_offered).map(|why| format!("{NOT_LENT}{why}")));
+        reason.extend(facts.host.iter().map(|host| format!("; it is at {host}")));
+        reason.extend(facts.not_lent.iter().chain(&not_offered).map(|why| format!("; not lent: {why}")));
         facts.not_lent = facts.not_lent.or(not_offered);
         facts.why = (!matches!(status, WorkerState::Idle | WorkerState::Busy)).then(|| reason.clone());
-        reason.extend(facts.resources.iter().map(|resources| format!("{HAS_PREFIX}{resources}")));
-        let view = WorkerView {
+        reason.extend(facts.resources.iter().map(|resources| format!("; it has {resources}")));
+        if facts != Facts::default() {
+            facts.of = self.id.to_string();
+        }
+        WorkerView {
             worker: self.id.clone(),
             name: self.name.clone(),
             status,
@@ -493,8 +490,9 @@ impl FarmWorker {
             services: self.services.iter().map(|offer| offer.name.clone()).collect(),
             last_seen: now.since(self.last_seen),
             reason,
-        };
-        (view, facts.resources.is_some().then_some(facts))
+            resources: None,
+            facts: Box::new(facts),
+        }
     }
 
     pub(super) fn state(&self, timeout: Duration, now: Time) -> (WorkerState, String) {

@@ -7,7 +7,6 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
 use mutirao_wire::cause::Cause;
-use mutirao_wire::message_text;
 use mutirao_wire::terminal::InheritedVariables;
 use mutirao_wire::text::printable;
 use serde::{Deserialize, Serialize};
@@ -307,7 +306,7 @@ impl LinkAnswer {
         let Some(error) = &self.error else { return Ok(self) };
         let kind = ERRORS.iter().find(|(code, _)| code == error).map_or(ErrorKind::Other, |(_, kind)| *kind);
         let detail = mutirao_wire::quote(self.detail.as_deref().unwrap_or(error), 1000);
-        if message_text::transfer_cause(self.cause.as_deref(), &detail) == Cause::HasPlainInputs {
+        if self.cause.as_deref() == Some(Cause::HasPlainInputs.as_str()) {
             return Err(HasPlainInputs::error());
         }
         Err(io::Error::new(kind, printable(&detail).to_string()))

@@ -16,7 +16,6 @@ use mutirao_transport::blocking::http::{self, ResponseInfo};
 use mutirao_wire::Address;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{EXECUTABLES, FolderListing, is_file_name};
-use mutirao_wire::message_text;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -332,7 +331,7 @@ fn read_error_response(link: &mut HttpStream, status: u16, length: u64) -> Remot
         Err(error) => return error.into(),
     };
     let Some(detail) = error["detail"].as_str().map(printable) else { return unexpected_response() };
-    let cause = message_text::transfer_cause(error["cause"].as_str(), &detail);
+    let cause = error["cause"].as_str().and_then(Cause::parse).unwrap_or_default();
     match status {
         503 => RemoteFailure::Busy,
         404 => RemoteFailure::Permanent(io::Error::new(ErrorKind::NotFound, detail)),

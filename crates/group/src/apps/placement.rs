@@ -6,8 +6,7 @@
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::AppName;
-use mutirao_wire::apps::Spec;
-use mutirao_wire::message_text::for_display::UNPLACED;
+use mutirao_wire::apps::{Spec, UNPLACED};
 use mutirao_wire::time::Time;
 
 use super::worker_state::{MachineKey, ReportingWorker};

@@ -105,6 +105,7 @@ impl ConsensusGroup {
             voters,
             learners,
             reason,
+            non_voters: Vec::new(),
         }
     }
 

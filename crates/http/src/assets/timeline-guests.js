@@ -55,9 +55,8 @@ export class GuestFeed {
       && track.rows.some(row => row.some(bar => bar.master === this.master)));
     for (const [key, track] of homeless.slice(0, PAGES)) {
       this.#searched.add(track);
-      const { ENTRIES, FACTS } = await ask({ TASK: 'HISTORY', LOCAL: true, WORKER: key, STATE: 'WORKER_BORROWED', LIMIT: 1 }, this.master);
-      // Earlier releases and stored history have only the sentence.
-      const name = FACTS ? FACTS[0].LENDER : ENTRIES?.[0]?.DETAIL.match(/.* are borrowed from (.*) on loan /)?.[1];
+      const { FACTS } = await ask({ TASK: 'HISTORY', LOCAL: true, WORKER: key, STATE: 'WORKER_BORROWED', LIMIT: 1 }, this.master);
+      const name = FACTS?.[0].LENDER;
       if (!name) continue;
       track.home ||= (masters.find(master => master.name === name && master.id !== this.master.id) ?? neighbour(name)).identity;
     }

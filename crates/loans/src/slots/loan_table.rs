@@ -199,12 +199,6 @@ impl SlotLoanTable {
         Some((&loan.worker_name, &loan.partner_name))
     }
 
-    /// The structured details of the slot loans that appear in this page of a `LOANS` answer.
-    pub(super) fn facts(&self, page: &[LoanView]) -> Vec<Facts> {
-        let all = self.loans.iter().map(|((side, ..), loan)| Facts { of: loan.id().to_string(), ..loan.facts(*side) });
-        all.filter(|facts| page.iter().any(|view| view.loan_id.as_str() == facts.of)).collect()
-    }
-
     /// The views of the loans that have running jobs.
     pub(super) fn views(&self, now: Time) -> impl Iterator<Item = LoanView> {
         let running = self.loans.iter().filter(|(_, loan)| loan.slots > 0);
@@ -220,6 +214,7 @@ impl SlotLoanTable {
             age: now.since(loan.since),
             done: if *side == LoanSide::Borrower { loan.done } else { 0 },
             reason: loan.describe(*side),
+            facts: Box::new(Facts { of: loan.id().to_string(), ..loan.facts(*side) }),
         })
     }
 

@@ -42,16 +42,11 @@ pub(super) fn to_text(refusals: &[SlotRefusal]) -> Option<String> {
     clauses.reduce(|earlier, clause| format!("{earlier}, and {clause}"))
 }
 
-/// The first refusal that applies to the jobs of this ready queue. Lenders running earlier releases send only `text`,
-/// and no `refusals`.
+/// The first refusal that applies to the jobs of this ready queue.
 pub(super) fn find_applicable<'a>(
     refusals: &'a [SlotRefusal],
-    text: &'a str,
     ready_queue: &ReadyQueueInfo,
 ) -> Option<(Cause, &'a str)> {
-    if refusals.is_empty() {
-        return mutirao_wire::message_text::refusal_cause(text, &ready_queue.method, &ready_queue.needs);
-    }
     let concerns = |refusal: &&SlotRefusal| {
         refusal.method.as_ref().is_none_or(|method| *method == ready_queue.method && refusal.needs == ready_queue.needs)
     };

@@ -11,7 +11,6 @@ use mutirao_sorted::SortedMap;
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::{LinkId, LogLevel, Outbox, StateMachine};
-use mutirao_wire::facts::Facts;
 use mutirao_wire::slots::{LoanSide, SlotHello, SlotMessage};
 use mutirao_wire::time::{Time, age_text};
 use mutirao_wire::{Attempt, Body, ErrorAnswer, ErrorCode, LoanView, Message, ServerId};
@@ -233,11 +232,6 @@ impl SlotLoans {
             Some((LoanSide::Lender, partner)) => self.on_borrower_disconnected(link, &partner, now),
             None => {}
         }
-    }
-
-    /// The structured details of the slot loans that appear in this page of a `LOANS` answer.
-    pub fn loan_facts(&self, page: &[LoanView]) -> Vec<Facts> {
-        self.loan_table.facts(page)
     }
 
     /// The views of all loans with running jobs, both lent and borrowed.

@@ -22,10 +22,9 @@ use std::time::Duration;
 
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::masters::Implementation;
-use mutirao_wire::node_notes::LoadField;
 use mutirao_wire::third_party::PeerLoad;
 use mutirao_wire::time::{Backoff, Time};
-use mutirao_wire::{Address, Learnt, Role, Status};
+use mutirao_wire::{Address, Learnt, LoadField, Role, Status};
 
 use super::{PeerRowId, Registry, RegistryNotice};
 use crate::peer::RegistryPeer;

@@ -6,9 +6,8 @@
 
 use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_state_machine::LogLevel;
-use mutirao_wire::node_notes::NodeNotes;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Learnt, NodeEntry, Status};
+use mutirao_wire::{Learnt, NodeEntry, Status};
 
 use super::{PeerRowId, Registry};
 use crate::peer::RegistryPeer;
@@ -34,11 +33,6 @@ impl Registry {
         let mut entries: Vec<NodeEntry> = rows.iter().map(entry).collect();
         entries.order_by(|one, other| one.key.cmp(&other.key));
         entries
-    }
-
-    /// The notes about each row of [`Registry::view`].
-    pub fn notes(&self) -> impl Iterator<Item = (Address, NodeNotes)> {
-        self.rows().filter(|peer| !peer.is_self).map(|peer| (peer.address.clone(), peer.notes()))
     }
 
     /// The next time at which a LEFT peer is shown as TIMEOUT. No event announces that.

@@ -4,6 +4,7 @@
 //! message texts are added on reading. `page` searches the local history, and `search` merges the pages of all masters.
 //! The event loop persists new records, and restores them at startup. `usage` keeps totals, which outlast the records.
 
+mod implied_facts;
 mod neighbours;
 mod page;
 pub mod search;
@@ -60,7 +61,7 @@ pub enum RecordPayload {
     Event {
         kind: EventKind,
         loan: Option<LoanId>,
-        /// The event's structured details. `None` after a restart, because only its text is stored.
+        /// The event's facts. `None` if it was stored without them: see `implied_facts`.
         facts: Option<Box<Facts>>,
     },
     Incident {
@@ -179,10 +180,12 @@ impl History {
         node: Option<ServerId>,
         loan: Option<LoanId>,
         detail: &str,
-        facts: Option<Box<Facts>>,
+        facts: Facts,
         now: Time,
     ) {
         let loan = loan.or_else(|| self.open_loan(kind, node.as_ref()?));
+        // The record gets another sequence number than the event had.
+        let facts = Some(Box::new(Facts { of: String::new(), ..facts }));
         self.add(node, RecordPayload::Event { kind, loan, facts }, one_line_text(detail), now);
     }
 

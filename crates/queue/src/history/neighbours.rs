@@ -4,19 +4,15 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedSet;
+use mutirao_wire::facts::Facts;
 use mutirao_wire::guests::{GuestView, NeighbourView};
-use mutirao_wire::message_text::for_display;
 use mutirao_wire::time::{Time, age_text};
 use mutirao_wire::{EventKind, ServerId};
 
-use super::{History, HistoryRecord, RecordPayload, millis};
+use super::{History, HistoryRecord, RecordPayload, implied_facts, millis};
 
 /// How long a disconnected inbound neighbour is still listed.
 const DISCONNECTED_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
-
-/// The event texts that distinguish a neighbour's events from a peer's.
-const CONNECTED_TEXT: &str = "the neighbour is connected";
-const DISCONNECTED_PREFIX: &str = "the neighbour is not connected: ";
 
 fn age(record: &HistoryRecord, now: Time) -> Duration {
     Duration::from_millis(millis(now).abs_diff(record.at))
@@ -38,17 +34,12 @@ impl History {
 
     /// Records that an inbound neighbour has connected or, if `gone` gives a reason, disconnected.
     pub fn add_inbound_neighbour(&mut self, id: ServerId, gone: Option<&str>, now: Time) {
-        match gone {
-            Some(reason) => self.add_event(
-                EventKind::PeerTimeout,
-                Some(id),
-                None,
-                &format!("{DISCONNECTED_PREFIX}{reason}"),
-                None,
-                now,
-            ),
-            None => self.add_event(EventKind::PeerAlive, Some(id), None, CONNECTED_TEXT, None, now),
-        }
+        let facts = Facts { is_about_neighbour: true, why: gone.map(str::to_owned), ..Facts::default() };
+        let (kind, detail) = match gone {
+            Some(reason) => (EventKind::PeerTimeout, format!("the neighbour is not connected: {reason}")),
+            None => (EventKind::PeerAlive, "the neighbour is connected".to_owned()),
+        };
+        self.add_event(kind, Some(id), None, &detail, facts, now);
     }
 
     /// The neighbours that have recently connected to this master. Each comes with the `NeighbourView` to show in case
@@ -56,12 +47,14 @@ impl History {
     pub fn inbound_neighbours(&self, uptime: Duration, now: Time) -> impl Iterator<Item = (&ServerId, NeighbourView)> {
         let mut seen = SortedSet::new();
         self.rings[1].iter().rev().filter_map(move |record| {
-            if !for_display::is_about_neighbour(&record.text) {
-                return None;
-            }
-            let RecordPayload::Event { kind, .. } = record.payload else { return None };
+            let RecordPayload::Event { kind, facts, .. } = &record.payload else { return None };
+            let why_gone = match facts {
+                Some(facts) if facts.is_about_neighbour => facts.why.as_deref().unwrap_or_default(),
+                Some(_) => return None,
+                None => implied_facts::why_neighbour_left(&record.text)?,
+            };
             let (ago, why) = match kind {
-                EventKind::PeerTimeout => (age(record, now), record.text.trim_start_matches(DISCONNECTED_PREFIX)),
+                EventKind::PeerTimeout => (age(record, now), why_gone),
                 EventKind::PeerAlive => (uptime, "this master was restarted"),
                 _ => return None,
             };
@@ -82,7 +75,7 @@ mod tests {
         let [rui, peer] = ["rui/1", "peer"].map(|id| ServerId::new(id).unwrap());
         history.record_name(&rui, "rui", |_| true);
         history.record_name(&peer, "peer", |_| true);
-        history.add_event(EventKind::PeerTimeout, Some(peer), None, "no answer", None, Time::ZERO);
+        history.add_event(EventKind::PeerTimeout, Some(peer), None, "no answer", Facts::default(), Time::ZERO);
         history.add_inbound_neighbour(rui.clone(), None, Time::ZERO);
         history.add_inbound_neighbour(rui, Some("closed"), Time::ZERO);
         let after =

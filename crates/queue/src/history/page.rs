@@ -5,14 +5,13 @@ use std::time::Duration;
 use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::{Identity, JobNumber};
 use mutirao_wire::facts::Facts;
-use mutirao_wire::message_text::for_display;
 use mutirao_wire::time::{Time, span_text};
 use mutirao_wire::{
     ABOUT_OWNER, EventKind, HISTORY_PAGE, HistoryAnswer, HistoryEntry, HistoryKind, HistoryQuery, JobId,
     MAX_LINE_BYTES, status_words,
 };
 
-use super::{History, HistoryRecord, RecordPayload, classify, millis, one_line_text};
+use super::{History, HistoryRecord, RecordPayload, classify, implied_facts, millis, one_line_text};
 
 /// The maximum size of a page's content. The rest of the message is reserved for the `ID` and other fields.
 pub(super) const MAX_PAGE_BYTES: usize = MAX_LINE_BYTES - 2048;
@@ -39,6 +38,14 @@ impl HistoryRecord {
         Some(facts)
     }
 
+    /// Whether the record only counts similar events that were left out.
+    fn is_omitted_count(&self) -> bool {
+        match &self.payload {
+            RecordPayload::Event { facts: Some(facts), .. } => facts.omitted.is_some(),
+            _ => implied_facts::is_omitted_count(&self.text),
+        }
+    }
+
     /// The record's `KIND` and `STATE`, and whether its node is a worker.
     fn class(&self) -> (HistoryKind, &'static str, bool) {
         match self.payload {
@@ -59,9 +66,9 @@ impl History {
         master: &Identity,
         job_id: &dyn Fn(JobNumber) -> JobId,
         now: Time,
-    ) -> (HistoryEntry, Facts) {
+    ) -> HistoryEntry {
         let node = event.server_id.clone().or_else(|| mutirao_wire::ServerId::new(event.address.as_ref()?.to_string()));
-        // The event does not carry the loan id or the facts, so look them up in its record.
+        // The history may have attributed the event to a loan, so prefer its record.
         let text = one_line_text(&event.detail);
         let is_match = |it: &&HistoryRecord| {
             it.node == node
@@ -70,19 +77,14 @@ impl History {
         };
         let ring = &self.rings[if event.kind.is_change() { 1 } else { 2 }];
         let recorded = ring.iter().rev().find(is_match).map(|record| record.payload.clone());
-        let payload = recorded.unwrap_or(RecordPayload::Event { kind: event.kind, loan: None, facts: None });
+        let payload = recorded.unwrap_or_else(|| RecordPayload::Event {
+            kind: event.kind,
+            loan: event.loan_id.clone(),
+            facts: Some(event.facts.clone()),
+        });
         let record =
             HistoryRecord { seq: event.seq, at: millis(now), node, payload, text: event.detail.as_str().into() };
-        let entry = History::entry(&record, name, master, job_id, now);
-        let facts = Facts::of_entry(&entry, record.facts(name).as_slice());
-        (entry, facts)
-    }
-
-    /// The structured details (facts) of an entry that [`History::page`] returned.
-    pub fn facts_of(&self, entry: &HistoryEntry) -> Option<Facts> {
-        let mut rings = self.rings[1..3].iter();
-        let record = rings.find_map(|ring| ring.get(ring.binary_search_by_key(&entry.seq, |it| it.seq).ok()?))?;
-        record.facts(self.name(record).map(|name| &**name))
+        History::entry(&record, name, master, job_id, now)
     }
 
     /// Answers a `LOCAL` query with one page of entries, which fits in a single message.
@@ -115,7 +117,7 @@ impl History {
             .take(limit)
             .map(|record| History::entry(record, self.name(record).map(|name| &**name), master, job_id, now));
         answer.entries.extend(entries.take_while(|entry| {
-            bytes += entry.size() + self.facts_of(entry).map_or(0, |facts| facts.size());
+            bytes += entry.size() + if entry.facts.of.is_empty() { 0 } else { entry.facts.size() };
             bytes <= MAX_PAGE_BYTES
         }));
         if query.since.is_some() {
@@ -193,9 +195,9 @@ impl History {
                 (Some(job_id(*number).to_string()), None, (Some(service.clone()), Some(method.clone())), detail)
             }
             RecordPayload::Event { kind, loan, .. } => {
-                let detail = match (for_display::with_own_name(text, &master.name), named) {
-                    (Some(detail), _) if !is_worker => detail,
-                    (_, Some((_, name))) if omits_name(*kind, text) => format!("{name}: {text}"),
+                let detail = match (text.strip_prefix("this node "), named) {
+                    (Some(rest), _) if !is_worker => format!("{} {rest}", master.name),
+                    (_, Some((_, name))) if omits_name(*kind) || record.is_omitted_count() => format!("{name}: {text}"),
                     (_, Some((id, name))) => text.replacen(id, name, 1),
                     (_, None) => text.to_string(),
                 };
@@ -210,7 +212,7 @@ impl History {
             }
         };
         let (service, method) = task;
-        HistoryEntry {
+        let mut entry = HistoryEntry {
             kind,
             state: state.to_owned(),
             age: Duration::from_millis(millis(now).abs_diff(record.at)),
@@ -224,7 +226,12 @@ impl History {
             worker: node.clone().filter(|_| is_worker),
             worker_name: name.filter(|_| is_worker).map(str::to_owned),
             detail,
+            facts: Box::default(),
+        };
+        if let RecordPayload::Event { .. } = record.payload {
+            *entry.facts = record.facts(name).unwrap_or_else(|| implied_facts::of_entry(&entry));
         }
+        entry
     }
 }
 
@@ -234,8 +241,7 @@ fn is_id_prefix(id: &str, text: &str) -> bool {
 }
 
 /// Whether an event's detail omits the name of the node that it concerns.
-fn omits_name(kind: EventKind, detail: &str) -> bool {
+fn omits_name(kind: EventKind) -> bool {
     use EventKind::*;
     matches!(kind, PeerAlive | PeerTimeout | PeerLeft | PeerReplaced | PeerForgotten | WorkerQuarantined)
-        || for_display::is_omitted_count(detail)
 }

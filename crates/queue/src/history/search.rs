@@ -57,6 +57,8 @@ impl HistorySearch {
     fn add(&mut self, master: ServerId, mut page: HistoryAnswer, now: Time) {
         for entry in &mut page.entries {
             entry.age = entry.age.saturating_sub(now.since(self.started_at));
+            // Facts refer to their entry by its sequence number, which is unique only within one master.
+            *entry.facts = Default::default();
         }
         let next = page.next.filter(|_| !page.entries.is_empty()).and_then(|next| next.get(&master)).unwrap_or(0);
         self.pages.push(MasterPage { master, entries: page.entries.into(), next });

@@ -92,7 +92,7 @@ fn each_filter_selects_its_entries() {
     ] {
         let names_loan = matches!(kind, EventKind::WorkerLent | EventKind::WorkerReturned);
         let loan = if names_loan { LoanId::new("abcd-77") } else { None };
-        history.add_event(kind, Some(node.clone()), loan, detail, None, at(0));
+        history.add_event(kind, Some(node.clone()), loan, detail, Facts::default(), at(0));
     }
     for (fields, expected) in [
         (r#""ABOUT":"abcd-1-1""#, &[1][..]),
@@ -117,11 +117,11 @@ fn each_filter_selects_its_entries() {
 fn records_evict_only_their_own_kind_and_unused_names_are_dropped() {
     let mut history = History::default();
     history.record_name(&id("peer"), "beta", |_| false);
-    history.add_event(EventKind::Leader, Some(id("peer")), None, "", None, at(0));
+    history.add_event(EventKind::Leader, Some(id("peer")), None, "", Facts::default(), at(0));
     for n in 0..12_000 {
         job(&mut history, n, "", 0);
         history.record_name(&id(n), "name", |node| *node == id(0));
-        history.add_event(EventKind::LoanRefused, Some(id(n)), None, "", None, at(0));
+        history.add_event(EventKind::LoanRefused, Some(id(n)), None, "", Facts::default(), at(0));
     }
     assert_eq!(history.records_after(0).map(|ring| ring.len()), [10_000, 1, 1000, 0]);
     assert!(history.names.len() < 4000 && history.names.contains_key(&id(0)));
@@ -131,10 +131,10 @@ fn records_evict_only_their_own_kind_and_unused_names_are_dropped() {
 #[test]
 fn since_continues_with_the_oldest_events_of_the_last_hour() {
     let mut history = History::default();
-    history.add_event(EventKind::Hot, None, None, "", None, at(0));
+    history.add_event(EventKind::Hot, None, None, "", Facts::default(), at(0));
     job(&mut history, 0, "", NOW);
     for kind in [EventKind::Hot, EventKind::LoanAsked].repeat(200) {
-        history.add_event(kind, None, None, &"\"".repeat(999), None, at(NOW));
+        history.add_event(kind, None, None, &"\"".repeat(999), Facts::default(), at(NOW));
     }
     let mut seen = vec![0];
     for _ in 0..10 {
@@ -192,7 +192,23 @@ fn a_thousand_unreached_masters_leave_room_for_entries() {
 fn facts_have_names_in_place_of_ids() {
     let mut history = History::default();
     history.record_name(&id("peer"), "beta", |_| true);
-    history.add_event(EventKind::LoanAsked, Some(id("peer")), None, "", Some(Box::new(Facts::lent_by("peer"))), at(0));
+    history.add_event(EventKind::LoanAsked, Some(id("peer")), None, "", Facts::lent_by("peer"), at(0));
     let entry = page(&history, 0, &HistoryQuery::default()).entries.remove(0);
-    assert_eq!(Facts::of_entry(&entry, history.facts_of(&entry).as_slice()).lender.as_deref(), Some("beta"));
+    assert_eq!(entry.facts.lender.as_deref(), Some("beta"));
+}
+
+#[test]
+fn events_that_were_stored_without_facts_get_those_of_their_sentences() {
+    let read = |kind, text: &str| {
+        let mut history = History::default();
+        history.add(None, RecordPayload::Event { kind, loan: None, facts: None }, text.into(), at(0));
+        Facts { of: String::new(), ..*page(&history, 0, &HistoryQuery::default()).entries.remove(0).facts }
+    };
+    assert_eq!(read(EventKind::WorkerLent, "w goes to beta on loan 1"), Facts::lent_to("beta"));
+    let asked = read(EventKind::LoanAsked, "beta is asked for 2 workers: 8 jobs waiting, capacity=5");
+    assert_eq!(asked, Facts { workers: Some(2), ..Facts::lent_by("beta") });
+    let leader = read(EventKind::Leader, "beta at b:1 leads at term 3; the ledger has not arrived yet");
+    assert_eq!((leader.name.as_deref(), leader.term, leader.is_preliminary), (Some("beta"), Some(3), true));
+    let lost = read(EventKind::QuorumLost, "1 of 2 voters are missing (beta at b:1), and 2 are needed");
+    assert_eq!(lost.missing, ["beta"]);
 }

@@ -7,7 +7,6 @@ use mutirao_state_machine::{JobEnd, StoredState};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::may_be_resident;
 use mutirao_wire::files::ATTACHED_FIELD;
-use mutirao_wire::message_text;
 use mutirao_wire::time::{Backoff, Time, micros, span_text};
 use mutirao_wire::usage::ResourceUsage;
 use mutirao_wire::{
@@ -563,7 +562,7 @@ impl Job {
         }
         self.state = JobState::Queued;
         let stated = lines.next().map(|code| Cause::parse(code).unwrap_or_default());
-        let why = reason.map(|reason| (stated.unwrap_or_else(|| message_text::end_cause(status, &reason)), reason));
+        let why = reason.map(|reason| (stated.unwrap_or_else(|| implied_cause(status, &reason)), reason));
         self.end(end, attempt, why, at);
         self.set_ended_elsewhere(lines.next_back() == Some(ENDED_ELSEWHERE));
     }
@@ -590,14 +589,10 @@ impl Job {
     /// `is_marked` adds [`ENDED_ELSEWHERE`], which is meaningful only in this master's own log.
     pub(super) fn encode_last_run(&self, end: &FinalState, is_marked: bool) -> Option<Box<str>> {
         let worker = end.worker.as_ref().map(ServerId::as_str);
-        // Omit the cause code if it can be derived from the reason text. Storing it may require an empty line before
-        // it, which earlier releases misread as the failure of an earlier attempt.
         let cause = self.end_cause();
-        let is_implied =
-            self.failure_reason.as_ref().is_none_or(|why| message_text::end_cause(end.status, why) == cause);
         let code = match is_marked && (worker.is_some() || self.took_ms().is_some()) {
             true => format!("\n{}\n{ENDED_ELSEWHERE}", cause.as_str()),
-            false if is_implied => String::new(),
+            false if self.failure_reason.is_none() => String::new(),
             false => format!("\n{}", cause.as_str()),
         };
         let earlier = self.earlier_failure().unwrap_or_default();
@@ -714,6 +709,17 @@ pub(super) fn truncate_reason(mut reason: String) -> Box<str> {
         reason.push('…');
     }
     reason.into()
+}
+
+/// The cause of a stored end without a code. Releases up to 0.7.0 left the code out if these words implied it.
+fn implied_cause(status: JobStatus, reason: &str) -> Cause {
+    match status {
+        JobStatus::Nok if reason.starts_with("the setup has failed: ") => Cause::SetupFailed,
+        JobStatus::Nok if reason.starts_with("raised ") => Cause::Raised,
+        JobStatus::Nok if reason.starts_with("PARAMS `dir` is \"") => Cause::NoDirectory,
+        JobStatus::Buried if reason.starts_with("somebody buried it") => Cause::BuriedOnRequest,
+        _ => Cause::Other,
+    }
 }
 
 #[cfg(test)]

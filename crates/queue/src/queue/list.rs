@@ -101,7 +101,7 @@ impl QueueReport<'_> {
                     peak_memory: usage.map(|usage| usage.peak_memory),
                     past: self.describe_wait(number, now),
                     traffic: self.transfer_progress(number, now),
-                    sent_codes: if view.reason.is_some() { self.cause(number).into() } else { Default::default() },
+                    codes: if view.reason.is_some() { self.cause(number).into() } else { Default::default() },
                     view,
                 });
                 if let Some(printed) = job.partial_output().filter(|_| query.output) {

@@ -120,13 +120,7 @@ impl<'q> QueueReport<'q> {
     }
 
     fn why_delayed(&self, number: JobNumber) -> Option<(Cause, String)> {
-        let (cause, reason) = self.why_parked(number).or_else(|| self.batches.why_blocked(number))?;
-        debug_assert_eq!(
-            mutirao_wire::message_text::delay_cause(&reason),
-            cause,
-            "earlier releases look for the words"
-        );
-        Some((cause, reason))
+        self.why_parked(number).or_else(|| self.batches.why_blocked(number))
     }
 
     /// The cause code that corresponds to the reason text in [`Self::shown_view`].

@@ -19,7 +19,6 @@ use mutirao_core::{CoreView, Input};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_transport::account;
-use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::shared::{Change, TAG_PREFIX};
 use mutirao_wire::slots::{SlotMessage, SlotRequest};
@@ -80,7 +79,7 @@ impl AccessGate<'_> {
 
     /// Says once why a worker that offers to run commands gets none.
     pub(super) fn warn_if_it_offers_commands(&mut self, body: &Body) {
-        let Body::WorkerAlive(alive) = body.bare() else { return };
+        let Body::WorkerAlive(alive) = body else { return };
         let Some(worker) = alive.native.as_ref().filter(|it| it.services.iter().any(|it| is_command(&it.name))) else {
             return;
         };
@@ -128,13 +127,6 @@ pub(crate) fn is_public_event(kind: EventKind) -> bool {
     !matches!(kind, EventKind::JobEnded | EventKind::JobBuried | EventKind::WorkerQuarantined)
 }
 
-fn bare_mut(body: &mut Body) -> &mut Body {
-    match body {
-        Body::Explained(explained) => bare_mut(&mut explained.0),
-        body => body,
-    }
-}
-
 fn remove_commands(offers: &mut Vec<ServiceOffer>) {
     offers.retain(|offer| !is_command(&offer.name));
 }
@@ -147,7 +139,6 @@ fn remove_commands_of(presence: &mut Option<Box<Presence>>) {
 /// `None` if the message goes on to the check of its methods, and then to the core.
 pub(super) fn authorise(body: &mut Body, node: CoreView<'_>, now: Time) -> Result<Option<Body>, ErrorAnswer> {
     let is_master = node.config().role == Role::Master;
-    let body = bare_mut(body);
     let is_allowed = match body {
         Body::Heartbeat(heartbeat) => {
             remove_commands_of(&mut heartbeat.presence);
@@ -218,7 +209,7 @@ pub(super) fn authorise(body: &mut Body, node: CoreView<'_>, now: Time) -> Resul
         // `permits` checks the methods of these, and `hide` filters their answers.
         Body::Submit(_) | Body::Query { .. } | Body::Course(_) | Body::Call(_) | Body::InnerCall(_) => true,
         Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) | Body::Requeue(_) => true,
-        Body::Broadcast(_) | Body::BatchChange(_) | Body::Explained(_) => true,
+        Body::Broadcast(_) | Body::BatchChange(_) => true,
         Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::History(_) => true,
         #[allow(unreachable_patterns, reason = "the groups include messages that are listed above")]
         cluster_request!() | node_message!() | job_listing!() | plain_answer!() => true,
@@ -253,13 +244,10 @@ enum Outgoing {
 
 fn withhold(body: &mut Body, node: CoreView<'_>) -> Outgoing {
     hide(body, node);
-    let job = match &*body {
-        Body::Explained(explained) if let ExtraKeys::Job(job) = &explained.1 => Some(JobRef::Id(job.clone())),
-        _ => None,
-    };
     let send_if = |is_public: bool, otherwise| if is_public { Outgoing::Send } else { otherwise };
-    match bare_mut(body) {
+    match body {
         Body::Event(event) => {
+            let job = event.job_id.clone().map(JobRef::Id);
             let is_other_job = job.and_then(|job| node.method_of(&job)).is_some_and(|it| !is_command(it.0));
             send_if(is_public_event(event.kind) || is_other_job || !node.has_commands(), Outgoing::Drop)
         }
@@ -300,13 +288,7 @@ fn is_other_service(order: &mutirao_wire::JobOrder) -> bool {
 /// because the next is requested by the last entry.
 pub(super) fn hide(answer: &mut Body, node: CoreView<'_>) {
     let is_public = |job: &JobView| job.service.as_ref().is_some_and(|service| !is_command(service));
-    if let Body::Explained(explained) = answer
-        && let (Body::HistoryAnswer(page), ExtraKeys::Facts(facts)) = &mut **explained
-    {
-        let mut entries = page.entries.iter();
-        facts.retain(|_| entries.next().is_some_and(is_public_entry));
-    }
-    match bare_mut(answer) {
+    match answer {
         Body::JobsAnswer(page) => {
             if let Some(jobs) = &mut page.jobs {
                 jobs.retain(is_public);

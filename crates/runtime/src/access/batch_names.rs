@@ -108,7 +108,7 @@ impl LabBatchNames {
             Body::Submit(_) | Body::Query { .. } | Body::Course(_) | Body::Jobs(_) | Body::Why(_) => {}
             Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) | Body::Retry(_) | Body::Requeue(_) => {}
             Body::Call(_) | Body::InnerCall(_) | Body::Broadcast(_) | Body::FleetChange(_) | Body::FleetLogs(_) => {}
-            Body::History(_) | Body::Read(_) | Body::Publish(_) | Body::Explained(_) => {}
+            Body::History(_) | Body::Read(_) | Body::Publish(_) => {}
             cluster_request!() | node_message!() | job_listing!() | plain_answer!() => {}
         }
         Ok(())

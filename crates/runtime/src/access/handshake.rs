@@ -194,7 +194,7 @@ impl AccessGate<'_> {
         if message.and_then(|it| it.id.as_ref()).is_some_and(|id| id.as_str() == REPORT_ID) {
             return HandshakeStep::Consumed;
         }
-        let body = message.map(|message| message.body.bare());
+        let body = message.map(|message| &message.body);
         match (&access.handshake, body) {
             (AuthHandshake::Optional, Some(Body::HeartbeatAnswer(answer))) if answer.presence.is_some() => {
                 self.challenge(slot, None);
@@ -281,7 +281,7 @@ impl AccessGate<'_> {
         let key = key_of(secret);
         if claims.is_some() && authority.is_revoked(&key) {
             let error = ErrorAnswer::new("AUTH", ErrorCode::Unauthorized, auth::REVOKED_TOKEN);
-            return Ok(Some(Body::Error(Box::new(error)).with_cause(Cause::Revoked)));
+            return Ok(Some(Body::Error(Box::new(error.with_cause(Cause::Revoked)))));
         }
         let (rights, secret) = match claims {
             Some(_) => (authority.check(&key, wall_clock().as_secs())?, None),

@@ -32,7 +32,6 @@ use mutirao_core::{CoreView, ForbiddenRequest, Input};
 use mutirao_state_machine::{Config, LinkId};
 use mutirao_store::{DataDir, revocations};
 use mutirao_wire::batch_names::CancelledBy;
-use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::course::{Payload, SUM_RANGE};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::slots::SlotMessage;
@@ -225,15 +224,6 @@ impl AccessGate<'_> {
         };
         let rights = self.rights(slot);
         let now = wall_clock().as_secs();
-        // Detach the optional extra fields from these messages, because the checks below match only the bare message
-        // types.
-        let extra = if matches!(message.body.bare(), Body::Cancel(_) | Body::Result(_) | Body::HeartbeatAnswer(_))
-            || !message.body.facts().is_empty()
-        {
-            message.body.take_extra()
-        } else {
-            None
-        };
         let requester = ReplyTarget { link, turn, id: message.id.clone(), task: message.body.task() };
         if let Err(error) = self.access.authority.recheck(&rights, now) {
             self.reply(&requester, Err(error));
@@ -321,21 +311,12 @@ impl AccessGate<'_> {
                 message.id = None;
                 return AccessVerdict::Pass;
             }
-            (Ok(()), body @ Body::Cancel(_)) => {
-                let subject = rights.owner().map(|name| ExtraKeys::Sender(CancelledBy { user: name.to_owned() }));
-                // A master that forwards a cancellation supplies the name of the original caller.
-                let sender = if rights == Rights::All { extra } else { subject };
-                if let Some(sender) = sender {
-                    *body = body.clone().with(sender);
-                }
+            // Only a master that forwards a cancellation may supply the name of the original caller.
+            (Ok(()), Body::Cancel(cancel)) if rights != Rights::All => {
+                cancel.by = rights.owner().map(|name| CancelledBy { user: name.to_owned() });
                 return AccessVerdict::Pass;
             }
-            (Ok(()), body) => {
-                if let Some(extra) = extra {
-                    *body = body.clone().with(extra);
-                }
-                return AccessVerdict::Pass;
-            }
+            (Ok(()), _) => return AccessVerdict::Pass,
         };
         self.reply(&requester, answer);
         AccessVerdict::Handled
@@ -370,18 +351,15 @@ impl AccessGate<'_> {
     /// Writes an answer, after removing the parts that its receiver must not see.
     #[inline]
     pub(super) fn answer(&mut self, link: LinkId, turn: Turn, mut message: Option<&mut Message>) {
-        if let Some(Message { body: page @ (job_listing!() | Body::HistoryAnswer(_) | Body::Explained(_)), .. }) =
-            &mut message
-        {
+        if let Some(Message { body: page @ (job_listing!() | Body::HistoryAnswer(_)), .. }) = &mut message {
             self.access.hide_results_from(&mut self.sockets.connections, link, page, self.core.view());
         }
-        if let Some(Message { body, .. }) = &mut message
-            && matches!(body.bare(), Body::WorkersAnswer(_))
+        if let Some(Message { body: Body::WorkersAnswer(page), .. }) = &mut message
             && self.access.is_active
             && let Some(slot) = self.sockets.connections.find(link)
             && let Some(user) = self.rights(slot).user()
         {
-            users::hide_gpu_jobs(body, user);
+            users::hide_gpu_jobs(&mut page.workers, user);
         }
         self.writer().answer(link, turn, message.as_deref());
     }
@@ -409,7 +387,7 @@ impl AccessGate<'_> {
 
     /// Whether this unsolicited message must be hidden from the client on this link.
     fn is_hidden_from(&mut self, link: LinkId, body: &Body) -> bool {
-        if !matches!(body.bare(), Body::Event(_) | Body::Incident(_)) {
+        if !matches!(body, Body::Event(_) | Body::Incident(_)) {
             return false;
         }
         let rights = self.sockets.connections.find(link).map(|slot| self.rights(slot));
@@ -476,7 +454,8 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
             node.methods_in(change.name()).into_iter().try_for_each(|(service, name)| method(service, name))
         }
         Body::Result(query) => job(&query.job),
-        Body::Cancel(named) | Body::Bury(named) | Body::Kick(named) => job(named),
+        Body::Cancel(cancel) => job(&cancel.job),
+        Body::Bury(named) | Body::Kick(named) => job(named),
         Body::Requeue(named) => {
             job(named)?;
             let owner = node.owner_of(named);
@@ -508,7 +487,7 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
         Body::Jobs(_) | Body::Records(_) => Ok(()),
         // These messages neither run a method nor ask for its results.
         Body::Batches(_) | Body::Batch(_) | Body::Timeline(_) | Body::Why(_) | Body::History(_) => Ok(()),
-        Body::Publish(_) | Body::Read(_) | Body::Course(_) | Body::Explained(_) => Ok(()),
+        Body::Publish(_) | Body::Read(_) | Body::Course(_) => Ok(()),
         cluster_request!() | node_message!() | job_listing!() | plain_answer!() => Ok(()),
     }
 }

@@ -10,7 +10,7 @@ use mutirao_loans::slots::NeighbourGrant;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_transport::{Certificates, TokenFile};
-use mutirao_wire::message_text::for_display;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Permission, Token, quote};
 
 use super::AccessControl;
@@ -76,7 +76,7 @@ impl AccessGate<'_> {
     pub(super) fn rejection_reason(&mut self, slot: usize, error: Option<&ErrorAnswer>) -> String {
         let is_plain = self.sockets.connections.get(slot).is_some_and(|it| !it.stream.is_encrypted());
         match error.map(|error| quote(&error.detail, 200)) {
-            Some(_) if is_plain && error.is_some_and(for_display::demands_tls) => {
+            Some(_) if is_plain && error.is_some_and(|error| error.cause == Some(Cause::TlsOnly)) => {
                 "the neighbour requires TLS; add ca=FILE to --neighbour".to_owned()
             }
             Some(detail) => format!("the neighbour refused this master: {detail}"),

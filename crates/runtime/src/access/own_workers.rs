@@ -8,7 +8,7 @@ use mutirao_wire::{Body, ErrorAnswer, Permission, ServerId};
 /// Checks a message from a worker of the sandboxed `user`.
 pub(super) fn permits(user: &str, body: &Body) -> Result<(), ErrorAnswer> {
     let is_own = |worker: &ServerId| belongs_to(worker.as_str(), user);
-    let is_allowed = match body.bare() {
+    let is_allowed = match body {
         _ if body.permission() == Permission::Public => true,
         Body::WorkerAlive(alive) => alive.native.is_some() && is_own(&alive.worker),
         Body::WorkerStatus(status) => status.worker.as_ref().is_none_or(is_own),

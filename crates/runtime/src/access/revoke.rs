@@ -18,7 +18,7 @@ use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
 use mutirao_store::{DataDir, revocations};
 use mutirao_transport::TokenFile;
-use mutirao_wire::cause::{Cause, ExtraKeys};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::gossip::Request;
 use mutirao_wire::{Auth, Body, Decoded, ErrorAnswer, ErrorCode, Message, Role};
 
@@ -104,8 +104,8 @@ impl AccessGate<'_> {
 
     /// Acts on a message that refuses this node's challenge because its token is revoked.
     pub(super) fn check_for_own_revocation(&mut self, slot: usize, decoded: &Decoded) {
-        let Decoded::Message(Message { body: Body::Explained(explained), .. }) = decoded else { return };
-        if !matches!(&**explained, (Body::Error(_), ExtraKeys::CauseCodes(codes)) if codes.cause() == Cause::Revoked) {
+        let Decoded::Message(Message { body: Body::Error(error), .. }) = decoded else { return };
+        if error.task != "AUTH" || error.cause != Some(Cause::Revoked) {
             return;
         }
         let challenged = self.access_of(slot).filter(|it| matches!(it.handshake, AuthHandshake::Challenged(..)));

@@ -17,14 +17,13 @@ use mutirao_auth::{Rights, UserClaims, forbidden, is_common_queue, shown_key};
 use mutirao_core::CoreView;
 use mutirao_wire::batch::{BatchChange, marked_batch};
 use mutirao_wire::batch_control::CONTROL_PREFIX;
-use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::shared::{Publish, SCHEDULE_PREFIX, lease_name_of};
 use mutirao_wire::slots::CONFINED_METHOD;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     ABOUT_OWNER, Body, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, Json, LeaseAction, MAX_QUOTE, OPEN_PREFIX,
-    Permission, RetryRequest, Role, ServiceName, Submit, WhyQuery, cluster_request, destructure, is_shell, job_listing,
-    literal, node_message, plain_answer, quote, work_request,
+    Permission, RetryRequest, Role, ServiceName, Submit, WhyQuery, WorkerView, cluster_request, destructure, is_shell,
+    job_listing, literal, node_message, plain_answer, quote, work_request,
 };
 use serde_json::{Map, Value};
 
@@ -62,7 +61,7 @@ pub(super) fn set_owner(rights: &Rights, body: &mut Body) {
         (Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) | Body::Retry(_) | Body::Why(_), _) => {}
         (Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Batch(_) | Body::BatchChange(_), _) => {}
         (Body::Requeue(_) | Body::Timeline(_) | Body::History(_) | Body::FleetChange(_) | Body::FleetLogs(_), _) => {}
-        (Body::Call(_) | Body::InnerCall(_) | Body::Broadcast(_) | Body::Explained(_), _) => {}
+        (Body::Call(_) | Body::InnerCall(_) | Body::Broadcast(_), _) => {}
         (cluster_request!() | node_message!() | job_listing!() | plain_answer!(), _) => {}
     }
 }
@@ -102,7 +101,8 @@ pub(super) fn authorise(
         // `set_owner` has added an owner to every job of a user, so a plain `Submit` cannot occur.
         Body::SubmitWith(with) => authorise_job(user, &mut with.submit, &mut with.options, node)?,
         Body::Result(query) => resolve_own_job(user, &mut query.job, node)?,
-        Body::Cancel(job) | Body::Bury(job) | Body::Kick(job) | Body::Requeue(job) => resolve_own_job(user, job, node)?,
+        Body::Cancel(cancel) => resolve_own_job(user, &mut cancel.job, node)?,
+        Body::Bury(job) | Body::Kick(job) | Body::Requeue(job) => resolve_own_job(user, job, node)?,
         Body::Retry(retry) => authorise_retry(user, retry, node)?,
         Body::Why(query) => match &mut **query {
             WhyQuery::Job(job) => resolve_own_job(user, job, node)?,
@@ -332,20 +332,14 @@ pub(super) fn translate_answer(answer: &mut Body, user: Option<&UserClaims>) {
 }
 
 /// Removes other users' jobs from the GPUs in a list of workers.
-pub(super) fn hide_gpu_jobs(mut answer: &mut Body, user: &UserClaims) {
-    while let Body::Explained(explained) = answer {
-        let (inner, extra) = &mut **explained;
-        if let ExtraKeys::Resources(workers) = extra {
-            for gpu in workers.iter_mut().flatten().flat_map(|worker| &mut worker.gpus) {
-                gpu.jobs.retain(|job| job.user.as_deref() == Some(user.name()));
-            }
-        }
-        answer = inner;
+pub(super) fn hide_gpu_jobs(workers: &mut [WorkerView], user: &UserClaims) {
+    for gpu in workers.iter_mut().flat_map(|worker| &mut worker.resources).flat_map(|it| &mut it.gpus) {
+        gpu.jobs.retain(|job| job.user.as_deref() == Some(user.name()));
     }
 }
 
 /// Whether the user may receive an event, which is only the case if it reports the end of one of their jobs.
 pub(super) fn may_receive(user: &UserClaims, event: &Body, node: CoreView<'_>) -> bool {
-    let Body::Explained(explained) = event else { return false };
-    matches!(&explained.1, ExtraKeys::Job(job) if node.owner_of(&JobRef::Id(job.clone())) == Some(user.name()))
+    let Body::Event(event) = event else { return false };
+    event.job_id.as_ref().is_some_and(|job| node.owner_of(&JobRef::Id(job.clone())) == Some(user.name()))
 }

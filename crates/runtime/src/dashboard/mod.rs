@@ -254,7 +254,6 @@ impl DashboardPublisher<'_> {
         };
         let masters =
             self.core.view().masters(self.scheduler.now).into_iter().filter(|entry| entry.role != Some(Role::Worker));
-        let notes = self.core.view().registry_notes(self.scheduler.now);
-        masters.map(|entry| KnownMaster { is_suspect: is_suspect(&entry), notes: notes.of(&entry), entry }).collect()
+        masters.map(|entry| KnownMaster { is_suspect: is_suspect(&entry), entry }).collect()
     }
 }

@@ -58,8 +58,7 @@ impl InProcessLink {
 pub(crate) struct InProcessSender(Option<Sender<InProcessMessage>>);
 
 impl InProcessSender {
-    pub(crate) fn answer(&self, mut message: Message) {
-        message.body.take_extra();
+    pub(crate) fn answer(&self, message: Message) {
         if let Some(sender) = &self.0 {
             let _ = sender.send(InProcessMessage::Answer(message));
         }

@@ -40,14 +40,14 @@ impl Reactor {
         };
         for dialled in step(&mut self.sockets.dialer, &mut context) {
             match dialled {
-                DialResult::Refused { link, address, reason } => {
+                DialResult::Refused { link, address, reason, is_port_closed } => {
                     self.sockets.dialects.on_unreachable(&address);
-                    self.pass_input(Input::LinkRefused { link, reason });
+                    self.pass_input(Input::LinkRefused { link, reason, is_port_closed });
                 }
                 DialResult::Connected { .. } if self.shutdown.is_flushing() => {}
                 DialResult::Connected { link, address, stream } => {
                     if let Err(error) = self.on_connected(link, address, stream) {
-                        self.pass_input(Input::LinkRefused { link, reason: error.to_string() });
+                        self.pass_input(Input::LinkRefused { link, reason: error.to_string(), is_port_closed: false });
                     }
                 }
             }

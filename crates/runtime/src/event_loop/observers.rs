@@ -173,7 +173,6 @@ impl Observers {
         }
         let nodes = node.registry_rows(now);
         self.left_until = node.next_shown_timeout(now).unwrap_or(Time::FAR);
-        watcher.registry_notes(node.registry_notes(now));
         if nodes.is_empty() {
             watcher.duplicate_ids(node.duplicate_id_peers());
         }

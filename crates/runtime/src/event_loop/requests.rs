@@ -173,9 +173,7 @@ impl Reactor {
             match purpose {
                 QueryPurpose::Dashboard(master) => next = self.publisher().on_answer(master, answer.ok()),
                 QueryPurpose::Survey(master) => next = self.publisher().on_survey_answer(master, answer.ok()),
-                QueryPurpose::PeerPoll(number, master) => {
-                    self.relay().on_peer_poll_answer(number, &master, answer.map(|body| body.bare().clone()))
-                }
+                QueryPurpose::PeerPoll(number, master) => self.relay().on_peer_poll_answer(number, &master, answer),
                 QueryPurpose::Relay { client, shows_commands } => {
                     self.relay().on_answer(client, shows_commands, answer.ok())
                 }

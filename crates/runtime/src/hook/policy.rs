@@ -13,7 +13,7 @@ use std::time::Duration;
 use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_store::hook::{StoredSubject, Topic};
 use mutirao_wire::gpus::Gpu;
-use mutirao_wire::message_text::is_unmeasured;
+use mutirao_wire::gpus::is_unmeasured;
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::time::{Backoff, Time};
 use mutirao_wire::{BatchView, EventKind};

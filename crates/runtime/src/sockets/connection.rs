@@ -179,8 +179,11 @@ impl SocketConnection {
         if self.in_core {
             return Some(Input::LinkClosed { link, reason: reason.to_owned() });
         }
-        (link.is_outbound() && self.phase == ConnectionPhase::Open)
-            .then(|| Input::LinkRefused { link, reason: reason.to_owned() })
+        (link.is_outbound() && self.phase == ConnectionPhase::Open).then(|| Input::LinkRefused {
+            link,
+            reason: reason.to_owned(),
+            is_port_closed: false,
+        })
     }
 
     /// Whether the peer has just given its first answer on this link, to a heartbeat that was sent in a guessed

@@ -36,6 +36,8 @@ pub(crate) enum DialResult {
         address: Address,
         /// A human-readable reason.
         reason: String,
+        /// Whether the last address tried has answered that nothing listens there.
+        is_port_closed: bool,
     },
 }
 
@@ -72,6 +74,8 @@ struct ConnectAttempt {
     current: Option<(SocketAddr, TcpStream)>,
     /// Why the last address failed.
     failure: Option<String>,
+    /// Whether that failure is a refusal.
+    is_port_closed: bool,
 }
 
 impl Dialer {
@@ -100,6 +104,7 @@ impl Dialer {
             untried,
             current: None,
             failure: None,
+            is_port_closed: false,
         };
         if !attempt.untried.is_empty() {
             let key = self.attempts.insert(attempt);
@@ -112,6 +117,7 @@ impl Dialer {
                     link,
                     address: attempt.address,
                     reason: format!("cannot look up {name}: {error}"),
+                    is_port_closed: false,
                 });
             }
             self.pending_lookups.insert(name);
@@ -168,6 +174,7 @@ impl Dialer {
             }
             Err(error) => {
                 attempt.failure = Some(describe_error(*address, &error));
+                attempt.is_port_closed = error.kind() == ErrorKind::ConnectionRefused;
                 self.try_next(key, context)
             }
         }
@@ -178,6 +185,7 @@ impl Dialer {
         let attempt = self.attempts.get_mut(key)?;
         // The timer has fired and no longer exists.
         attempt.timer_at = Time::FAR;
+        attempt.is_port_closed = false;
         if let Some((address, _)) = &attempt.current {
             attempt.failure = Some(format!("{address} did not answer in time"));
         } else {
@@ -210,12 +218,16 @@ impl Dialer {
                     context.timers.arm(attempt.timer_at, TimerOwner::Dial(timer_index(key)));
                     return None;
                 }
-                Err(error) => attempt.failure = Some(describe_error(address, &error)),
+                Err(error) => {
+                    attempt.failure = Some(describe_error(address, &error));
+                    attempt.is_port_closed = error.kind() == ErrorKind::ConnectionRefused;
+                }
             }
         }
         let attempt = self.remove(key, context.timers);
         let reason = attempt.failure.unwrap_or_else(|| format!("no answer within {:?}", attempt.timeout));
-        Some(DialResult::Refused { link: attempt.link, address: attempt.address, reason })
+        let ConnectAttempt { link, address, is_port_closed, .. } = attempt;
+        Some(DialResult::Refused { link, address, reason, is_port_closed })
     }
 
     fn remove(&mut self, key: usize, timers: &mut Timers) -> ConnectAttempt {
@@ -383,7 +395,7 @@ mod tests {
         let mut test_loop = TestLoop::new();
         let result =
             test_loop.open(7, &format!("127.0.0.1:{port}"), LONG_TIMEOUT).unwrap_or_else(|| test_loop.result());
-        let DialResult::Refused { link, reason, .. } = result else { panic!("connected") };
+        let DialResult::Refused { link, reason, is_port_closed: true, .. } = result else { panic!("connected") };
         assert_eq!(link, LinkId(7));
         assert_eq!(reason, format!("127.0.0.1:{port}: connection refused; nothing is listening there"));
         assert_eq!(test_loop.timers.next(), None);

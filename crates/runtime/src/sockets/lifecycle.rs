@@ -33,7 +33,7 @@ impl Sockets {
             let _ = stream.write(&self.accept_gate.busy_answer);
             return None;
         }
-        let slot = self.connections.insert_inbound(stream, Session::accepted().with_causes(), now)?;
+        let slot = self.connections.insert_inbound(stream, Session::accepted(), now)?;
         let connection = self.connections.get(slot)?;
         if let Err(error) = registry.register(connection.stream.socket(), tokens::connection(slot), READ_WRITE) {
             log::warn!(target: crate::LOG, "a new connection was dropped, because the operating system \
@@ -60,10 +60,12 @@ impl Sockets {
     ) -> Option<Input> {
         let mut context = DialContext { registry, timers: &mut scheduler.timers, now: scheduler.now };
         Some(match self.dialer.open(link, address, timeout, &mut context)? {
-            DialResult::Refused { link, reason, .. } => Input::LinkRefused { link, reason },
+            DialResult::Refused { link, reason, is_port_closed, .. } => {
+                Input::LinkRefused { link, reason, is_port_closed }
+            }
             // A non-blocking connect reports success through an event, even over loopback.
             DialResult::Connected { link, .. } => {
-                Input::LinkRefused { link, reason: "connected unexpectedly early".to_owned() }
+                Input::LinkRefused { link, reason: "connected unexpectedly early".to_owned(), is_port_closed: false }
             }
         })
     }
@@ -87,7 +89,7 @@ impl Sockets {
             self.dialects.confirmed(&address)
         };
         let session = outbound_session(link, dialect, self.dialects.is_configured_course(&address));
-        let mut connection = SocketConnection::new(stream, link, session.with_causes(), now);
+        let mut connection = SocketConnection::new(stream, link, session, now);
         connection.outbound =
             Some(Box::new(OutboundState { address, dialect: None, sent_heartbeat: false, has_received: false }));
         let full = || io::Error::other("this node is at its connection limit");

@@ -55,7 +55,7 @@ impl MessageWriter<'_> {
             return self.http().write(slot, message);
         }
         self.metrics.lines_sent(u64::from(message.is_some()));
-        match message.map(|message| message.body.bare()) {
+        match message.map(|message| &message.body) {
             Some(Body::Error(error)) => self.metrics.error(&error.code),
             Some(Body::EventsAnswer { .. }) => connection.streams_events = true,
             Some(Body::WatchAnswer) => (connection.streams_events, connection.watches_values) = (true, true),

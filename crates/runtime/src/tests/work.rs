@@ -130,7 +130,16 @@ impl LoopFixture {
 
 /// An event message, which is not a response to any request.
 fn printed(seq: u64) -> Body {
-    Body::Event(Box::new(Event { seq, kind: EventKind::Hot, server_id: None, address: None, detail: String::new() }))
+    Body::Event(Box::new(Event {
+        seq,
+        kind: EventKind::Hot,
+        server_id: None,
+        address: None,
+        detail: String::new(),
+        job_id: None,
+        loan_id: None,
+        facts: Box::default(),
+    }))
 }
 
 #[test]

@@ -62,9 +62,7 @@ impl MasterQueries {
     pub(crate) fn take_answer(&mut self, link: LinkId, message: &Message, now: Time) -> bool {
         let number = message.id.as_ref().and_then(|id| id.as_str().strip_prefix(ID_PREFIX)?.parse::<u64>().ok());
         if number.is_some() {
-            let body = message.body.bare().clone().with_worker_resources(message.body.worker_resources().to_vec());
-            let body = body.with_facts(message.body.facts().to_vec());
-            self.requests.on_answer(link, Message { id: message.id.clone(), body }, now);
+            self.requests.on_answer(link, message.clone(), now);
         }
         number.is_some()
     }
@@ -138,7 +136,7 @@ impl QueryRelay<'_> {
         master: &ServerId,
         request: &Body,
     ) -> Option<(LinkId, QueryPurpose)> {
-        let link = match self.relay_link(slot, master, request.bare()) {
+        let link = match self.relay_link(slot, master, request) {
             Ok(link) => link,
             Err(error) => {
                 self.http().respond(client, Response::from(error));

@@ -1,9 +1,6 @@
 //! Tests of command batches on a master's own workers, some of which are broken. A job's `KEY` is its batch and its
 //! number.
 
-use mutirao_state_machine::refusals::DISK_IS_FULL;
-use mutirao_wire::setup::{RAISED, SETUP_FAILED};
-
 use super::*;
 
 const STEP: Duration = Duration::from_millis(50);
@@ -48,16 +45,16 @@ impl PlacementBench {
                     (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": "exit code 1", "RESULT": printed}))
                 }
                 CommandOutcome::DiskFull => {
-                    (1, json!({"STATUS": "NOK", "RETRY": true, "DETAIL": format!("{DISK_IS_FULL}: x")}))
+                    (1, json!({"STATUS": "NOK", "RETRY": true, "DETAIL": "x", "CAUSE": "DISK_FULL"}))
                 }
                 CommandOutcome::SetupFails => {
-                    (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": format!("{SETUP_FAILED}: x")}))
+                    (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": "x", "CAUSE": "SETUP_FAILED"}))
                 }
                 CommandOutcome::NoDataset => {
                     (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": "x", "CAUSE": "NO_DATASET"}))
                 }
                 CommandOutcome::Raises => {
-                    (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": format!("{RAISED}KeyError")}))
+                    (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": "x", "CAUSE": "RAISED"}))
                 }
             };
             report["TASK"] = "JOB".into();

@@ -135,6 +135,7 @@ mod tests {
             age: Duration::ZERO,
             done: 0,
             reason: String::new(),
+            facts: Box::default(),
         }
     }
 

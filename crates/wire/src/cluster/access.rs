@@ -56,7 +56,6 @@ impl Body {
             Body::Heartbeat(heartbeat) => for_role(&heartbeat.presence),
             Body::HeartbeatAnswer(answer) => for_role(&answer.presence),
             Body::Course(envelope) => envelope.payload.permission(),
-            Body::Explained(_) => self.bare().permission(),
             Body::Login(_) => Permission::Public,
             Body::Usage(_) => Permission::Read,
             Body::Query { .. } => Permission::Submit,

@@ -1,7 +1,8 @@
 //! The cluster events that a node streams to `EVENTS` subscribers.
 
 use crate::declaration::declare::{OrDefault, declare, words};
-use crate::{Address, ServerId};
+use crate::facts::{EventFacts, Facts};
+use crate::{Address, JobId, LoanId, ServerId};
 
 declare! {
     /// A cluster event, as streamed by `EVENTS`.
@@ -17,6 +18,13 @@ declare! {
         pub address: Option<Address> = "ADDRESS",
         /// `DETAIL`: a one-sentence description of the event.
         pub detail: String = "DETAIL" as OrDefault,
+        /// `JOB_ID` of the job that has finished.
+        pub job_id: Option<JobId> = "JOB_ID",
+        /// `LOAN_ID` of the loan that begins or ends.
+        pub loan_id: Option<LoanId> = "LOAN_ID",
+        /// `FACTS`: the values that `detail` mentions.
+        #[doc(hidden)]
+        pub facts: Box<Facts> = "FACTS" as EventFacts,
     }
 }
 

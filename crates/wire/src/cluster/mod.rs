@@ -7,7 +7,6 @@ pub(crate) mod event;
 pub mod expiry;
 pub mod gossip;
 pub mod incident;
-pub mod node_notes;
 pub(crate) mod nodes;
 pub mod shared;
 pub mod third_party;

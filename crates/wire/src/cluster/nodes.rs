@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use crate::declaration::codecs::{AfterEntry, DialectList, ServiceList};
-use crate::declaration::declare::{Flat, MoreFlag, NodeName, OrDefault, PagedList, Sparse, declare, words};
+use crate::declaration::declare::{Flat, MoreFlag, NodeName, OrDefault, Sparse, declare, words};
 use crate::declaration::field_types::Micros;
 use crate::declaration::schema::{FieldSchema, Schema, field};
+use crate::facts::{InFacts, PageWithFacts};
 use crate::{Address, GroupId, GroupPresence, ServerId, ServiceName, ServiceOffer};
 
 /// The role of a node in a cluster.
@@ -134,6 +135,8 @@ pub struct HeartbeatAnswer {
     pub server_id: ServerId,
     /// The responding node's description of itself. Only sent between native nodes.
     pub presence: Option<Box<Presence>>,
+    /// What an answer without a complete `presence` says about its sender. Only sessions that probe peers read it.
+    pub details: Option<Box<crate::third_party::HeartbeatDetails>>,
 }
 
 /// The flags in the answer to `HELLO`. They are always true, and are sent because programs check them before they use
@@ -208,7 +211,7 @@ declare! {
         /// `SERVER_ID` of the node whose registry this is.
         pub server_id: ServerId = "SERVER_ID",
         /// `NODES`: the entries.
-        pub nodes: Vec<NodeEntry> = "NODES" as PagedList,
+        pub nodes: Vec<NodeEntry> = "NODES" as PageWithFacts,
         /// `MORE`: whether more entries follow. To get them, ask again with the last `KEY` as `AFTER`.
         pub more: bool = "MORE" as MoreFlag,
     }
@@ -278,10 +281,49 @@ declare! {
         pub learnt: Learnt = "LEARNT",
         /// `REASON`: why the peer has this status. For an unreachable peer, this is the last error.
         pub reason: String = "REASON" as OrDefault,
+        /// `STOPPED_CLEANLY`: the peer said goodbye and has not answered since, whether it is LEFT or already TIMEOUT.
+        /// Omitted if false.
+        pub stopped_cleanly: bool = "STOPPED_CLEANLY" as Sparse,
+        /// `UNREPORTED`: the values of the load that the peer has not reported. If the entry has them, they are only
+        /// assumed: 50 for `CPU`, and otherwise 0 or false. Omitted if empty.
+        pub unreported: Vec<LoadField> = "UNREPORTED" as Sparse,
+        /// An administrator has drained the master.
+        pub is_drained: bool = "" as InFacts,
+    }
+}
+
+words! {
+    /// One of the values of a load.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+    pub enum LoadField of "the key of a value of a load" else Other {
+        /// The CPU load.
+        Cpu = "CPU",
+        /// The memory in use.
+        Memory = "MEMORY",
+        /// The number of waiting jobs.
+        Pending = "PENDING",
+        /// The number of running jobs.
+        Running = "RUNNING",
+        /// The number of workers.
+        Workers = "WORKERS",
+        /// Whether the node is overloaded.
+        Saturated = "SATURATED",
+        /// A value that this release does not know.
+        Other = "OTHER",
     }
 }
 
 impl NodeEntry {
+    /// Whether the value for this field comes from the peer, and is not merely assumed.
+    pub fn has_reported(&self, field: LoadField) -> bool {
+        !self.unreported.contains(&field)
+    }
+
+    /// The status by which to decide whether something is wrong: LEFT for as long as the peer stays cleanly stopped.
+    pub fn status_for_alerts(&self) -> Status {
+        if self.status == Status::Timeout && self.stopped_cleanly { Status::Left } else { self.status }
+    }
+
     /// Whether this entry is a further address of a native node that has another entry. Whoever counts or asks nodes
     /// must skip it. Third-party programs with one id are taken to be different nodes.
     #[doc(hidden)]
@@ -311,6 +353,9 @@ impl NodeEntry {
             score: None,
             learnt: Learnt::Configured,
             reason: String::new(),
+            stopped_cleanly: false,
+            unreported: Vec::new(),
+            is_drained: false,
         }
     }
 }

@@ -1,11 +1,10 @@
 //! Types for third-party programs' answers to `HEARTBEAT` and `LOAD`. Such answers may omit most fields, so the
-//! library's public answer types cannot hold them.
+//! native answer types cannot hold them.
 
 use crate::declaration::declare::{Declared, declare};
 use crate::declaration::parts::ParseMode;
 use crate::decode::{fields_of, guess};
-use crate::node_notes::LoadField;
-use crate::{LoadReport, Permille, is_valid_name};
+use crate::{LoadField, LoadReport, Permille, is_valid_name};
 
 /// The CPU load assumed for a peer that does not report it, in thousandths.
 const ASSUMED_CPU: u64 = 500;

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use crate::declaration::declare::{
-    Declared, FieldValue, MAX_TEXT_BYTES, MessageText, MoreFlag, OrDefault, PagedList, declare, maybe,
+    Declared, FieldValue, Flat, MAX_TEXT_BYTES, MessageText, MoreFlag, OrDefault, PagedList, declare, maybe,
 };
 use crate::declaration::parts::{FieldError, JsonParts};
 use crate::declaration::schema::{FieldSchema, Schema, field};
 use crate::encode::ObjectWriter;
+use crate::facts::{Facts, FactsList};
+use crate::software::SoftwareAdvice;
 use crate::{JobId, JobRef, LoanId, MAX_ID_BYTES, ServerId};
 
 /// The subject of a `WHY` request.
@@ -94,6 +96,10 @@ declare! {
         pub server_id: ServerId = "SERVER_ID",
         /// `WHY`: a one-sentence explanation. Omitted if the request had no subject.
         pub why: Option<String> = "WHY" as MessageText<MAX_TEXT_BYTES>,
+        /// Advice for the user of a job.
+        pub advice: SoftwareAdvice = "" as Flat,
+        /// `FACTS`: the workers on which jobs like this one fail.
+        pub failing_workers: Vec<Facts> = "FACTS" as FactsList,
         /// `DECISIONS`: the latest decisions, or those about the subject, newest first. At most [`crate::WHY_PAGE`].
         pub decisions: Vec<Decision> = "DECISIONS" as PagedList,
         /// `MORE`: whether more decisions follow. To get them, ask again with the last `SEQ` as `BEFORE`.

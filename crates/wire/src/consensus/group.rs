@@ -32,6 +32,7 @@ use crate::declaration::declare::{
     read_variant, words,
 };
 use crate::declaration::parts::{FieldError, JsonParts};
+use crate::non_voters::{NonVoter, NonVoterList};
 use crate::{
     Address, DEFAULT_LEASE_TTL, Json, LEASE_TTL, LedgerEntry, MAX_CONTEXT_BYTES, MAX_LEASE_WAIT, MAX_SNAPSHOT_BYTES,
     MAX_TERM, ServerId, Status,
@@ -408,6 +409,8 @@ declare! {
         pub learners: Vec<Member> = "LEARNERS" as MemberList<REASON_RESERVE>,
         /// `REASON`: why the group cannot make decisions, or why there is no group yet.
         pub reason: Option<String> = "REASON" as MessageText,
+        /// `NON_VOTERS`: the ALIVE peers outside the group. Omitted if there are none.
+        pub non_voters: Vec<NonVoter> = "NON_VOTERS" as NonVoterList,
     }
 }
 

@@ -1,8 +1,12 @@
 //! `NON_VOTERS` in the answer to `ELECT`: the ALIVE peers that are not members of the group, and why.
 
-use crate::Address;
 use crate::declaration::codecs::AtMost;
-use crate::declaration::declare::{FieldValue, declare, words};
+use crate::declaration::declare::{FieldValue, codec, declare, maybe, words};
+use crate::declaration::schema::Schema;
+use crate::{Address, MAX_LINE_BYTES};
+
+/// The maximum size of `NON_VOTERS` with one entry, in bytes.
+const FIRST_ENTRY_RESERVE: usize = 4096;
 
 /// The maximum number of peers that an answer names.
 pub const MAX_NON_VOTERS: usize = 64;
@@ -29,30 +33,33 @@ words! {
 }
 
 declare! {
-    /// An ALIVE peer that is not a member of the group.
-    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub struct NonVoter {
-        /// `NAME` of the peer, or its id if it has not sent a name.
-        pub name: String = "NAME",
-        /// `ADDRESS` at which the responding node connects to the peer.
-        pub address: Address = "ADDRESS",
-        /// `CAUSE`: the code for the reason.
-        pub cause: NonVoterCause = "CAUSE",
-        /// `REASON`: a human-readable explanation.
-        pub reason: String = "REASON",
-    }
-
-    /// The `NON_VOTERS` field, which is added to the answer to `ELECT` if there are ALIVE peers outside the group.
-    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub struct NonVoters {
-        /// `NON_VOTERS`.
-        pub peers: Vec<NonVoter> = "NON_VOTERS" as AtMost<MAX_NON_VOTERS>,
-    }
+/// An ALIVE peer that is not a member of the group.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct NonVoter {
+    /// `NAME` of the peer, or its id if it has not sent a name.
+    pub name: String = "NAME",
+    /// `ADDRESS` at which the responding node connects to the peer.
+    pub address: Address = "ADDRESS",
+    /// `CAUSE`: the code for the reason.
+    pub cause: NonVoterCause = "CAUSE",
+    /// `REASON`: a human-readable explanation.
+    pub reason: String = "REASON",
 }
 
-impl NonVoters {
-    /// Parses the non-voters from an answer to `ELECT`. Empty for earlier releases.
-    pub fn from_line(line: &str) -> Vec<NonVoter> {
-        NonVoters::read_json(line).map(|found| found.peers).unwrap_or_default()
+}
+
+codec! {
+    /// `NON_VOTERS`, omitted if empty.
+    NonVoterList for Vec<NonVoter> {
+        schema(Schema::Optional(&Vec::<NonVoter>::SCHEMA))
+        read(parts, key) { Ok(maybe(parts, key)?.unwrap_or_default()) }
+        write(peers, key, object) {
+            // The members of a very large group may already have filled the line. The list must then be left out,
+            // because a list always includes its first entry, which might not fit.
+            if peers.is_empty() || object.length() > MAX_LINE_BYTES - FIRST_ENTRY_RESERVE {
+                return object;
+            }
+            AtMost::<MAX_NON_VOTERS>::write(peers, key, object)
+        }
     }
 }

@@ -222,9 +222,11 @@ pub(super) fn worker_status(fields: &LineFields, last_worker: Option<&ServerId>)
         None if attempt.is_some() => None,
         None => extra_fields(fields),
     };
+    let ok = word.eq_ignore_ascii_case("OK");
     let status = WorkerStatus {
         worker,
-        ok: word.eq_ignore_ascii_case("OK"),
+        ok,
+        cause: if ok || attempt.is_none() { None } else { super::stated_cause(fields) },
         result,
         detail: if is_known { fields.text("DETAIL").map(str::to_owned) } else { Some(unknown()) },
         retry: fields.flag("RETRY").unwrap_or(true),

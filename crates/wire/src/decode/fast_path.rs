@@ -151,6 +151,7 @@ fn status(mut line: TextCursor<'_>, id_of: impl Fn(&str) -> Option<ServerId>) ->
         result: result.map(Json::from_single_line),
         detail: detail.map(str::to_owned),
         retry: retry.unwrap_or(true),
+        cause: None,
     };
     Some((id, Box::new(status), line))
 }
@@ -313,6 +314,7 @@ mod tests {
             detail: Some("it \u{e9}".to_owned()),
             retry: false,
             attempt: Some(attempt),
+            cause: None,
         };
         let bodies = [
             Body::Submit(Box::new(whole)),

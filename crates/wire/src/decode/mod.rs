@@ -36,6 +36,7 @@ use super::{
     Body, ErrorAnswer, ErrorCode, HeartbeatAnswer, JobTask, LoanForm, Message, Piggyback, Presence, Proof, RequestId,
     ServerId,
 };
+use crate::cause::{Cause, CauseCodes};
 use crate::classroom::version1;
 use crate::declaration::declare::Declared;
 use crate::declaration::fields::{LineFields, LineParseError};
@@ -255,7 +256,15 @@ fn error_answer(fields: &LineFields) -> ErrorAnswer {
     let text = |key: &str| fields.text(key).unwrap_or_default();
     let code = ErrorCode::parse(text("ERROR"));
     let retry = fields.flag("RETRY").unwrap_or_else(|| code.retry());
-    ErrorAnswer { task: text("TASK").to_owned(), code, detail: text("DETAIL").to_owned(), retry }
+    let cause = stated_cause(fields);
+    ErrorAnswer { task: text("TASK").to_owned(), code, detail: text("DETAIL").to_owned(), retry, cause }
+}
+
+/// The most specific cause that the line states. Third-party programs may use the keys for something else, so invalid
+/// codes count as absent.
+fn stated_cause(fields: &LineFields) -> Option<Cause> {
+    let codes = CauseCodes::read(&fields.parts).ok()?;
+    codes.stated.map(|_| codes.cause())
 }
 
 fn heartbeat_answer(fields: &LineFields) -> Option<(Body, LineShape)> {
@@ -267,7 +276,7 @@ fn heartbeat_answer(fields: &LineFields) -> Option<(Body, LineShape)> {
         (None, None) => LineShape::Id,
     };
     let server_id = server_id(fields, "SERVER_ID").or(uuid)?;
-    Some((Body::HeartbeatAnswer(HeartbeatAnswer { server_id, presence }), shape))
+    Some((Body::HeartbeatAnswer(HeartbeatAnswer { server_id, presence, details: None }), shape))
 }
 
 /// Reads a native node's self-description. `None` if a required field is missing or invalid. Other invalid fields count

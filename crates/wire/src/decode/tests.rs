@@ -383,6 +383,7 @@ fn every_line_of_the_classroom_worker_cycle_decodes() {
             result: result.map(|text| Json::new(text).unwrap()),
             detail: None,
             retry: true,
+            cause: None,
         }))
     };
     let ack = |name: Option<&str>| Body::StatusAck(Box::new(StatusAck { worker: name.map(worker), attempt: None }));

@@ -122,9 +122,6 @@ pub(super) fn infer_form(form: Option<CycleForm>, body: &Body, shape: LineShape)
 /// Appends a message of the worker cycle in `form`. Any other message is written in native form.
 pub(super) fn render(message: &Message, form: Option<CycleForm>, out: &mut Vec<u8>) {
     match (&message.body, form) {
-        (Body::Explained(explained), Some(CycleForm::Upper | CycleForm::Lower)) if is_worker_message(&explained.0) => {
-            render(&Message { id: message.id.clone(), body: explained.0.clone() }, form, out);
-        }
         (Body::WorkerAlive(alive), None) => universal_alive(alive, message, out),
         (Body::WorkerAlive(alive), Some(CycleForm::Upper)) => {
             let line = ObjectWriter::begin(out).text("WORKER", "ALIVE").worker_uuid(Some(&alive.worker));
@@ -292,7 +289,15 @@ mod tests {
         let result = Json::new(r#"{"CPF":"111","SALDO":25.0,"lower":1,"DEEP":{"a":1},"TASK":"x","USER":"y"}"#);
         let worker = Some(id("W"));
         let detail = None;
-        Body::WorkerStatus(Box::new(WorkerStatus { worker, attempt, ok: true, result, detail, retry: true }))
+        Body::WorkerStatus(Box::new(WorkerStatus {
+            worker,
+            attempt,
+            ok: true,
+            result,
+            detail,
+            retry: true,
+            cause: None,
+        }))
     }
 
     fn ack() -> Body {

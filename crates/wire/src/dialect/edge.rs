@@ -10,15 +10,10 @@ use super::cycle::{self, CycleForm, Disposition};
 use super::loans::{self, HeldRegistration, KnownForms};
 use super::sniff::{self, SniffedProtocol};
 use super::{CloseReason, Decoded, Dialect, ErrorCounts, Prepared, gen2025_2, gen2026_1, key_case, native, seed};
-use crate::batch_names::CancelledBy;
-use crate::cause::{CauseCodes, ExtraKeys};
 use crate::classroom::version1;
 use crate::course::{Envelope, Payload, VERSION};
-use crate::declaration::declare::FieldValue;
 use crate::decode::{LineShape, Undecoded, fast_path, guess, read_from, refusal, why_ignored, wrong_answer};
 use crate::encode::{encode, query};
-use crate::facts::{Facts, ListedResources};
-use crate::output_cursor::OutputCursor;
 use crate::third_party::{HeartbeatDetails, PeerLoad};
 use crate::time::Time;
 use crate::{
@@ -81,10 +76,6 @@ pub struct Edge {
     /// A borrowed worker's `register_temporary_worker`, held back so that it can be merged with an ALIVE that may
     /// follow.
     held: Option<Box<HeldRegistration>>,
-    /// Whether to decode extra keys into [`Body::Explained`]. On an accepted link, these are `CAUSE` in a failed
-    /// attempt, `BY` in `CANCEL`, and `READER` in `RESULT`. On an outbound link, only `FACTS` in paged answers is
-    /// decoded.
-    pub(crate) reads_causes: bool,
     pub(crate) probe: Option<PeerProbe>,
 }
 
@@ -92,7 +83,7 @@ pub struct Edge {
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerProbe {
-    /// Heartbeat answers without the native presence fields are returned with [`ExtraKeys::Heartbeat`].
+    /// Heartbeat answers without the native presence fields get [`HeartbeatAnswer::details`].
     Heartbeats,
     /// Like `Heartbeats`, for a peer whose course generation the operator has configured.
     CourseHeartbeats,
@@ -156,7 +147,6 @@ impl Edge {
             envelope: None,
             cached_id: None,
             held: None,
-            reads_causes: false,
             probe: None,
         }
     }
@@ -486,7 +476,11 @@ impl Edge {
                         self.cached_id = prepared.server_id().map(Box::new);
                     }
                     loans::record_request_form(&mut message.body, shape);
-                    message.body = self.with_extra_keys(message.body, line);
+                    if let Body::HeartbeatAnswer(answer) = &mut message.body
+                        && matches!(self.probe, Some(PeerProbe::Heartbeats | PeerProbe::CourseHeartbeats))
+                    {
+                        answer.details = self.heartbeat_details(answer, line).map(Box::new);
+                    }
                     return Ok(Some(Decoded::Message(message)));
                 }
                 Disposition::Stray => None,
@@ -534,34 +528,6 @@ impl Edge {
                 None
             }
         })
-    }
-
-    /// Adds to `body` those extra keys of its `line` that [`Edge::probe`] and [`Edge::reads_causes`] select.
-    #[inline]
-    fn with_extra_keys(&self, body: Body, line: &[u8]) -> Body {
-        let text = || String::from_utf8_lossy(line);
-        let facts = || Facts::from_lines(&[text()]);
-        let probes_heartbeats = matches!(self.probe, Some(PeerProbe::Heartbeats | PeerProbe::CourseHeartbeats));
-        let extra = match (&body, self.is_outbound()) {
-            (Body::HeartbeatAnswer(answer), _) if probes_heartbeats => {
-                self.heartbeat_details(answer, line).map(ExtraKeys::Heartbeat)
-            }
-            _ if !self.reads_causes => None,
-            (Body::HistoryAnswer(_) | Body::LoansAnswer(_), true) => return body.with_facts(facts()),
-            (Body::WorkersAnswer(_), true) => {
-                return body.with_worker_resources(ListedResources::from_line(&text())).with_facts(facts());
-            }
-            (Body::WorkerStatus(status), false) if !status.ok && status.attempt.is_some() => {
-                CauseCodes::from_line(&text()).map(ExtraKeys::CauseCodes)
-            }
-            (Body::Error(error), true) if error.task == "AUTH" => {
-                CauseCodes::from_line(&text()).map(ExtraKeys::CauseCodes)
-            }
-            (Body::Cancel(_), false) => CancelledBy::read_json(&text()).map(ExtraKeys::Sender),
-            (Body::Result(_), false) => OutputCursor::from_line(&text()).map(ExtraKeys::Cursor),
-            _ => None,
-        };
-        if let Some(extra) = extra { body.with(extra) } else { body }
     }
 
     /// Counts consecutive unusable lines, and returns the reason if this line must not be answered. This prevents

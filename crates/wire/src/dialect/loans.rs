@@ -301,7 +301,8 @@ mod tests {
 
         fn handle(&mut self, decoded: Decoded) {
             if let Decoded::Message(Message { id: request_id, body: Body::Heartbeat(_) }) = &decoded {
-                let answer = Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("ME"), presence: None });
+                let answer =
+                    Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("ME"), presence: None, details: None });
                 self.edge.render(&Message { id: request_id.clone(), body: answer }, &mut self.out);
             }
             self.delivered.push(decoded);

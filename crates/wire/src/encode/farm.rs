@@ -1,6 +1,7 @@
 //! Writes the messages between workers and masters in native form.
 
 use super::object::ObjectWriter;
+use crate::cause::{Cause, CauseCodes};
 use crate::{Address, Heartbeat, Listens, RequestId, ServerId, StatusAck, WorkerAlive, WorkerStatus};
 
 /// Appends a worker's STATUS line, with the result of a job's attempt or of a classroom `QUERY`.
@@ -17,9 +18,15 @@ pub(super) fn worker_status(status: &WorkerStatus, id: Option<&RequestId>, out: 
     if let Some(result) = &status.result {
         line = line.json("RESULT", result);
     }
-    match &status.detail {
-        Some(detail) => line.message_text("DETAIL", detail).end(),
-        None => line.end(),
+    if let Some(detail) = &status.detail {
+        line = line.message_text("DETAIL", detail);
+    }
+    match status.cause {
+        // A program that knows only the general code must not count the attempt as failed.
+        exact @ Some(Cause::TimeUp | Cause::Outlasted) => {
+            line.flatten(&CauseCodes { exact, ..Cause::HandedBack.into() }).end()
+        }
+        cause => line.maybe("CAUSE", cause.map(Cause::as_str)).end(),
     }
 }
 

@@ -21,16 +21,7 @@ pub use report::{ReportNames, encode_named_report, encode_report};
 
 use super::message::{declared_message, write_declared};
 use super::{Body, LoanAnswer, LoanForm, Message, Proof, RequestId};
-use crate::cause::{CauseCodes, ExtraKeys};
-use crate::declaration::declare::{Codec, Declared, PAGE_END_RESERVE, Sparse, TaggedEnum};
-use crate::facts::ListedResources;
-
-/// The bytes that must be free in a line for cause codes to include `UNMET`, which describes the needs of a job that no
-/// worker can run.
-const UNMET_RESERVE: usize = 1024;
-
-/// The maximum size of `NON_VOTERS` with one entry, in bytes.
-const NON_VOTER_RESERVE: usize = 4096;
+use crate::declaration::declare::{Declared, TaggedEnum};
 
 /// The loan message format of generation 2025/2, which has no `type` and `payload` envelope.
 const GEN2025: Option<LoanForm> = Some(LoanForm::Older);
@@ -40,18 +31,18 @@ const GEN2025: Option<LoanForm> = Some(LoanForm::Older);
 /// If the line would exceed [`super::MAX_LINE_BYTES`], a paginated list is cut after the last entry that fits, and
 /// `MORE` is set. Human-readable texts are truncated too, without any marker.
 pub fn encode(message: &Message, out: &mut Vec<u8>) {
-    encode_body(&message.body, message.id.as_ref(), out);
-}
-
-fn encode_body(body: &Body, id: Option<&RequestId>, out: &mut Vec<u8>) {
+    let body = &message.body;
+    let id = message.id.as_ref();
     match body {
-        Body::Explained(explained) => encode_explained(&explained.0, &explained.1, id, out),
         Body::Heartbeat(heartbeat) => request("HEARTBEAT", id, out).heartbeat(heartbeat).end(),
         Body::HeartbeatAnswer(answer) => {
             let line = response("HEARTBEAT", "ALIVE", id, out);
             match &answer.presence {
                 Some(presence) => line.flatten(presence).end(),
-                None => line.text("SERVER_ID", answer.server_id.as_str()).end(),
+                None => {
+                    let name = answer.details.as_ref().and_then(|details| details.name.as_deref());
+                    line.text("SERVER_ID", answer.server_id.as_str()).maybe("NAME", name).end()
+                }
             }
         }
         Body::Event(event) => write_request("EVENTS", event, id, out),
@@ -122,56 +113,6 @@ fn encode_body(body: &Body, id: Option<&RequestId>, out: &mut Vec<u8>) {
         Body::Piggyback(line) => line.write(None, out),
         Body::PeerLoad(load) => response("LOAD", "OK", id, out).flatten(&(**load).clone().unwrap_or_default()).end(),
         declared_message!() => write_declared(body, id, out),
-    }
-}
-
-fn encode_explained(body: &Body, extra: &ExtraKeys, id: Option<&RequestId>, out: &mut Vec<u8>) {
-    if let (Body::WorkersAnswer(page), ExtraKeys::Resources(resources)) = (body, extra) {
-        let line = response("WORKERS", "OK", id, out).text("SERVER_ID", page.server_id.as_str());
-        let entries = page.workers.iter().zip(resources);
-        let (line, is_truncated) =
-            line.list("WORKERS", crate::MAX_LINE_BYTES - PAGE_END_RESERVE, entries, |(worker, has), out| {
-                ObjectWriter::begin(out).flatten(worker).flatten(&ListedResources { resources: has.clone() }).close();
-            });
-        return line.flag("MORE", page.more || is_truncated).end();
-    }
-    if let (Body::NodesAnswer(page), ExtraKeys::Nodes(notes)) = (body, extra) {
-        let line = response("NODES", "OK", id, out).text("SERVER_ID", page.server_id.as_str());
-        let (line, is_truncated) =
-            line.list("NODES", crate::MAX_LINE_BYTES - PAGE_END_RESERVE, &page.nodes, |entry, out| {
-                ObjectWriter::begin(out).flatten(entry).flatten(&notes.of(entry)).close();
-            });
-        return line.flag("MORE", page.more || is_truncated).end();
-    }
-    let start = out.len();
-    encode_body(body, id, out);
-    // Reopen the object to append the extra keys. Its human-readable texts left room for a cause code.
-    out.truncate(out.len() - "}\n".len());
-    let line = ObjectWriter { out, start, page: None };
-    match extra {
-        ExtraKeys::Facts(facts) => {
-            let mut length = line.length() + ",\"FACTS\":[]}\n".len();
-            let fitting = facts.iter().take_while(|item| {
-                length += item.size();
-                length <= crate::MAX_LINE_BYTES
-            });
-            Sparse::write(&Vec::from_iter(fitting.cloned()), "FACTS", line).end()
-        }
-        ExtraKeys::CauseCodes(codes) if line.length() > crate::MAX_LINE_BYTES - UNMET_RESERVE => {
-            line.flatten(&CauseCodes { unmet: None, ..codes.clone() }).end()
-        }
-        ExtraKeys::CauseCodes(codes) => line.flatten(codes).end(),
-        ExtraKeys::Advice(advice) => line.flatten(advice).end(),
-        ExtraKeys::Cursor(cursor) => line.flatten(cursor).end(),
-        ExtraKeys::Sender(sender) => line.flatten(sender).end(),
-        ExtraKeys::Job(job) => line.text("JOB_ID", job.as_str()).end(),
-        ExtraKeys::Loan(loan) => line.text("LOAN_ID", loan.as_str()).end(),
-        // The members of a very large group may already have filled the line. `NON_VOTERS` must then be left out,
-        // because a list always includes its first entry, which might not fit.
-        ExtraKeys::NonVoters(_) if line.length() > crate::MAX_LINE_BYTES - NON_VOTER_RESERVE => line.end(),
-        ExtraKeys::NonVoters(peers) => line.flatten(peers).end(),
-        ExtraKeys::Heartbeat(details) => line.maybe("NAME", details.name.as_deref()).end(),
-        ExtraKeys::Resources(_) | ExtraKeys::Nodes(_) => line.end(),
     }
 }
 

@@ -13,6 +13,7 @@ impl<'o> ObjectWriter<'o> {
     }
 
     pub(super) fn error(self, error: &ErrorAnswer) -> ObjectWriter<'o> {
-        self.text("ERROR", error.code.as_str()).message_text("DETAIL", &error.detail).flag("RETRY", error.retry)
+        let line = self.text("ERROR", error.code.as_str()).message_text("DETAIL", &error.detail);
+        line.flag("RETRY", error.retry).maybe("CAUSE", error.cause.map(crate::cause::Cause::as_str))
     }
 }

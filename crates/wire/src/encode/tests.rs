@@ -103,6 +103,9 @@ fn node() -> impl Strategy<Value = NodeEntry> {
                 score,
                 learnt,
                 reason,
+                stopped_cleanly: false,
+                unreported: Vec::new(),
+                is_drained: false,
             }
         },
     )
@@ -303,8 +306,8 @@ fn job_body() -> impl Strategy<Value = Body> {
     prop_oneof![
         submit().prop_map(|submit| Body::Submit(Box::new(submit))),
         (job_ref(), of(duration_between(0, MAX_WAIT)), watch())
-            .prop_map(|(job, wait, output)| Body::Result(Box::new(ResultQuery { job, wait, output }))),
-        job_ref().prop_map(Body::Cancel),
+            .prop_map(|(job, wait, output)| Body::Result(Box::new(ResultQuery { job, wait, output, cursor: None }))),
+        job_ref().prop_map(Body::cancel),
         job_ref().prop_map(Body::Bury),
         job_ref().prop_map(Body::Kick),
         task().prop_map(Body::Usage),
@@ -312,7 +315,8 @@ fn job_body() -> impl Strategy<Value = Body> {
         (task(), any::<bool>(), job_view()).prop_map(|(task, duplicate, job)| Body::JobAnswer(Box::new(JobAnswer {
             task,
             duplicate,
-            job
+            job,
+            codes: Default::default()
         }))),
         (job_id(), any::<u32>(), any::<Option<u64>>(), stream, data, any::<bool>()).prop_map(
             |(job_id, attempt, at, stream, data, altered)| Body::JobOutput(Box::new(JobOutput {
@@ -371,7 +375,15 @@ pub(crate) fn worker_alive() -> impl Strategy<Value = WorkerAlive> {
 
 pub(crate) fn worker_status() -> impl Strategy<Value = WorkerStatus> {
     (of(server_id()), of(attempt()), any::<bool>(), of(json()), of(any::<String>()), any::<bool>()).prop_map(
-        |(worker, attempt, ok, result, detail, retry)| WorkerStatus { worker, attempt, ok, result, detail, retry },
+        |(worker, attempt, ok, result, detail, retry)| WorkerStatus {
+            worker,
+            attempt,
+            ok,
+            result,
+            detail,
+            retry,
+            cause: None,
+        },
     )
 }
 
@@ -394,6 +406,8 @@ fn worker_view() -> impl Strategy<Value = WorkerView> {
                 services,
                 last_seen,
                 reason,
+                resources: None,
+                facts: Box::default(),
             }
         },
     )
@@ -412,8 +426,10 @@ fn why() -> impl Strategy<Value = Body> {
     ];
     let decision =
         (1..=u64::MAX, millis(), text(), text()).prop_map(|(seq, age, about, text)| Decision { seq, age, about, text });
-    let answer = (server_id(), of(text()), vec(decision, 0..3), any::<bool>())
-        .prop_map(|(server_id, why, decisions, more)| WhyAnswer { server_id, why, decisions, more });
+    let answer =
+        (server_id(), of(text()), vec(decision, 0..3), any::<bool>()).prop_map(|(server_id, why, decisions, more)| {
+            WhyAnswer { server_id, why, decisions, more, advice: Default::default(), failing_workers: Vec::new() }
+        });
     prop_oneof![
         query.prop_map(|query| Body::Why(Box::new(query))),
         answer.prop_map(|answer| Body::WhyAnswer(Box::new(answer))),
@@ -480,10 +496,15 @@ fn node_body() -> impl Strategy<Value = Body> {
     prop_oneof![
         (of(server_id()), of(presence().prop_map(Box::new)))
             .prop_map(|(sender, presence)| Body::Heartbeat(Heartbeat { sender, presence, listens: None })),
-        server_id().prop_map(|server_id| Body::HeartbeatAnswer(HeartbeatAnswer { server_id, presence: None })),
+        server_id().prop_map(|server_id| Body::HeartbeatAnswer(HeartbeatAnswer {
+            server_id,
+            presence: None,
+            details: None
+        })),
         presence().prop_map(|presence| Body::HeartbeatAnswer(HeartbeatAnswer {
             server_id: presence.server_id.clone(),
             presence: Some(Box::new(presence)),
+            details: None
         })),
         Just(Body::Hello),
         hello().prop_map(|answer| Body::HelloAnswer(Box::new(answer))),
@@ -504,11 +525,14 @@ fn node_body() -> impl Strategy<Value = Body> {
             kind,
             server_id,
             address,
-            detail
+            detail,
+            job_id: None,
+            loan_id: None,
+            facts: Box::default()
         }))),
         server_id().prop_map(|server_id| Body::Leave { server_id }),
         (any::<String>(), any::<String>(), any::<String>(), any::<bool>()).prop_map(|(task, code, detail, retry)| {
-            Body::Error(Box::new(ErrorAnswer { task, code: ErrorCode::parse(&code), detail, retry }))
+            Body::Error(Box::new(ErrorAnswer { task, code: ErrorCode::parse(&code), detail, retry, cause: None }))
         }),
     ]
 }
@@ -602,6 +626,9 @@ fn a_page_of_the_longest_entries_is_cut_to_a_line_and_says_more() {
         score: Some(Score(1)),
         learnt: Learnt::Configured,
         reason: "no answer for 6 s".to_owned(),
+        stopped_cleanly: false,
+        unreported: Vec::new(),
+        is_drained: false,
     };
     let answer = NodesAnswer { server_id: presence.server_id, nodes: vec![entry; NODES_PAGE], more: false };
     let mut out = b"before\n".to_vec();
@@ -659,6 +686,8 @@ fn pages_of_jobs_workers_and_instances_are_cut_to_a_line_too() {
         services: vec![name(); 20],
         last_seen: Duration::ZERO,
         reason: String::new(),
+        resources: None,
+        facts: Box::default(),
     };
     let workers = WorkersAnswer { server_id: server_id.clone(), workers: vec![worker; WORKERS_PAGE], more: false };
     let Body::WorkersAnswer(read) = line(Body::WorkersAnswer(Box::new(workers))) else { panic!() };
@@ -683,6 +712,7 @@ fn the_longest_results_sentences_and_offers_fit_a_line() {
         result: Some(result()),
         detail: Some("é\n\u{1}\"".repeat(20_000)),
         retry: false,
+        cause: None,
     };
     let sent = line(&Message::plain(Body::WorkerStatus(Box::new(status))));
     assert!(sent.len() <= MAX_LINE_BYTES, "{}", sent.len());

@@ -82,17 +82,7 @@ impl Session {
         Session::new(Edge::outbound(dialect))
     }
 
-    /// Enables decoding of the cause codes that workers send, and of the `FACTS` in paged answers. It is off by
-    /// default, because library users would not recognise the resulting messages.
-    #[doc(hidden)]
-    pub fn with_causes(mut self) -> Session {
-        self.edge.reads_causes = true;
-        self
-    }
-
-    /// Enables decoding of third-party peers' answers to heartbeats or `LOAD`, which lack native fields. It is off by
-    /// default, because library users would not recognise the resulting messages.
-    #[doc(hidden)]
+    /// Enables decoding of third-party peers' answers to heartbeats or `LOAD`, which lack native fields.    #[doc(hidden)]
     pub fn with_probe(mut self, probe: Option<crate::PeerProbe>) -> Session {
         self.edge.probe = probe;
         self
@@ -322,7 +312,8 @@ mod tests {
                 let Decoded::Message(message) = decoded else { panic!("{decoded:?}") };
                 let turn = self.session.take_turn(&message).unwrap();
                 if let Body::Heartbeat(_) = message.body {
-                    let body = Body::HeartbeatAnswer(HeartbeatAnswer { server_id: me.clone(), presence: None });
+                    let body =
+                        Body::HeartbeatAnswer(HeartbeatAnswer { server_id: me.clone(), presence: None, details: None });
                     self.session.answer(turn, Some(&Message { id: message.id, body }), &mut self.out);
                 } else {
                     turns.push(turn);

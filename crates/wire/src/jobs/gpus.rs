@@ -5,7 +5,6 @@
 
 use crate::Attempt;
 use crate::declaration::declare::{Flat, Sparse, declare};
-use crate::message_text::is_unmeasured;
 
 /// The name of the counted resource whose units are GPUs.
 pub const GPU: &str = "gpu";
@@ -15,6 +14,11 @@ pub const MAX_GPUS: usize = 32;
 
 /// The `FAULT` that a GPU reports until its first measurement. It does not mean that the GPU has failed.
 pub const UNMEASURED: &str = "it is being measured";
+
+/// Whether a GPU's fault only says that it has not been measured yet.
+pub fn is_unmeasured(fault: &str) -> bool {
+    fault == UNMEASURED
+}
 
 declare! {
     /// One GPU of a worker. Its position in the worker's list is its *unit*. Values that are unknown are omitted, so a

@@ -8,6 +8,7 @@ use crate::declaration::declare::{FieldValue, Sparse, codec, declare, sized, wor
 use crate::declaration::parts::string;
 use crate::declaration::schema::Schema;
 use crate::encode::push_text;
+use crate::facts::{Facts, InFacts, PageWithFacts};
 use crate::incident::IncidentKind;
 use crate::{Address, EventKind, JobStatus, LoanId, ServerId, ServiceName};
 
@@ -69,7 +70,7 @@ declare! {
         /// `UNREACHED`: the masters whose entries are missing.
         pub unreached: Vec<Unreached> = "UNREACHED" as AtMost<{ usize::MAX }>,
         /// `ENTRIES`, newest first.
-        pub entries: Vec<HistoryEntry> = "ENTRIES" as AtMost<{ usize::MAX }>,
+        pub entries: Vec<HistoryEntry> = "ENTRIES" as PageWithFacts,
     }
 
     /// A finished job or an event.
@@ -101,6 +102,8 @@ declare! {
         pub worker_name: Option<String> = "WORKER_NAME",
         /// `DETAIL`: a one-sentence description.
         pub detail: String = "DETAIL",
+        /// The values that `detail` mentions.
+        pub facts: Box<Facts> = "" as InFacts,
     }
 
     /// A master whose history could not be searched.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use smol_str::SmolStr;
 
+use crate::cause::{CauseCodes, TrailingCodes};
 use crate::declaration::codecs::{
     IdString, IgnoredFields, InRange, InRangeOr, ListFlag, MethodField, OpaqueJson, OutputData, ReadOnly, ServiceField,
     UnboundedJson, UpTo, WaitTime, WatchFlags, ms,
@@ -17,6 +18,7 @@ use crate::declaration::scan::all_bytes;
 use crate::declaration::schema::{FieldSchema, Schema, field};
 use crate::encode::ObjectWriter;
 use crate::names::inline_str;
+use crate::output_cursor::OutputCursor;
 use crate::{
     Address, Attempt, DEFAULT_PRIORITY, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_ID_BYTES, MAX_JOB_TIME, MAX_PRIORITY,
     ServerId, ServiceName, Stream,
@@ -149,6 +151,8 @@ declare! {
         pub wait: Option<Duration> = "WAIT_MS" | "WAIT" as WaitTime,
         /// `OUTPUT` and `BASE64`: with `WAIT_MS`, stream the job's further output before the answer.
         pub output: Watch = "OUTPUT" | "BASE64" as WatchFlags,
+        /// How far the client has read the output.
+        pub cursor: Option<OutputCursor> = "" as Flat,
     }
 }
 
@@ -242,6 +246,17 @@ declare! {
         pub duplicate: bool = "DUPLICATE" as Sparse,
         /// The job.
         pub job: JobView = "" as Flat,
+        /// The codes for the job's `REASON`.
+        pub codes: CauseCodes = "" as TrailingCodes,
+    }
+
+    /// The answer to `RETRY`.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct RetryAnswer {
+        /// The job.
+        pub job: JobView = "" as Flat,
+        /// The codes for the job's `REASON`.
+        pub codes: CauseCodes = "" as TrailingCodes,
     }
 }
 

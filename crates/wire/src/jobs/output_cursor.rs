@@ -1,10 +1,8 @@
 //! The extra keys of `RESULT` with which a client asks the master to retain the job output that it has not received
 //! yet.
-//!
-//! Masters of earlier releases ignore these keys.
 
 use crate::declaration::codecs::IdString;
-use crate::declaration::declare::{FieldValue, Sparse, declare};
+use crate::declaration::declare::{Sparse, declare};
 
 declare! {
     /// A client's read position in a job's output. Sending it also shows that the client is alive.
@@ -20,11 +18,5 @@ declare! {
         pub is_here: bool = "READ_HERE" as Sparse,
         /// `READ_DONE`: the client wants no more output.
         pub is_done: bool = "READ_DONE" as Sparse,
-    }
-}
-
-impl OutputCursor {
-    pub(crate) fn from_line(line: &str) -> Option<OutputCursor> {
-        if line.contains("\"READER\"") { OutputCursor::read_json(line) } else { None }
     }
 }

@@ -81,7 +81,7 @@ declare! {
         pub past: Option<String> = "PAST" as MessageText<600>,
         /// The cause codes for the job's `REASON`, as the master sent them.
         #[doc(hidden)]
-        pub sent_codes: CauseCodes = "" as Flat,
+        pub codes: CauseCodes = "" as Flat,
         /// The job's current file transfers.
         #[doc(hidden)]
         pub traffic: crate::traffic::TransferProgress = "" as Flat,
@@ -124,7 +124,7 @@ declare! {
         pub held: Option<String> = "HELD" as MessageText<600>,
         /// `CAUSE`: the code for `HELD`. Earlier releases leave it out.
         #[doc(hidden)]
-        pub sent_cause: Option<Cause> = "CAUSE",
+        pub cause: Option<Cause> = "CAUSE",
         /// `COMPLETE`: this master has all jobs of the batch and their outputs, and all have finished. Older masters
         /// omit it.
         pub is_complete: Option<bool> = "COMPLETE",

@@ -24,9 +24,6 @@ pub const NEED_OUTPUTS: &str = "mutirao-resident-outputs";
 /// The prefix of the named resource that a worker has for each Python version, such as `python3-11`.
 pub const PYTHON_PREFIX: &str = "python3-";
 
-/// Introduces the list of the workers' Python versions in a job's wait reason. The list ends with `)`.
-pub const PYTHONS_FOUND: &str = " (the workers have: ";
-
 /// The prefix of `DETAIL` when a job's setup failed, so that its command did not run.
 pub const SETUP_FAILED: &str = "the setup has failed";
 

@@ -1,7 +1,7 @@
 //! The named resources that describe a worker's software, and the keys of `WHY` that tell a user when this software
 //! does not match a job.
 
-use crate::declaration::declare::{FieldValue, Sparse, declare};
+use crate::declaration::declare::{Sparse, declare};
 
 /// The prefix of the resource for the minor version that `python3` runs on the worker, such as
 /// `mutirao-runs-python3-11`.
@@ -30,13 +30,6 @@ declare! {
         pub has_idle_neighbours: bool = "IDLE_NEIGHBOURS" as Sparse,
         /// `ASK_AGAIN`: always true, because the other keys may change while the jobs run.
         pub ask_again: bool = "ASK_AGAIN" as Sparse,
-    }
-}
-
-impl SoftwareAdvice {
-    /// Extracts the advice from an answer line.
-    pub fn from_line(line: &str) -> SoftwareAdvice {
-        SoftwareAdvice::read_json(line).unwrap_or_default()
     }
 }
 

@@ -6,9 +6,6 @@ use crate::ServerId;
 use crate::declaration::codecs::AtMost;
 use crate::declaration::declare::declare;
 
-/// In the answer to `WHY` about a job, this text precedes the `REASON` of each worker on which similar jobs fail.
-pub const BEFORE_FAILING: &str = "; note that ";
-
 declare! {
     /// The answer to `STATS`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -25,6 +25,9 @@ pub const DEFAULT_LEASE: Duration = Duration::from_secs(20);
 /// entry.
 pub const MAX_SPEC_BYTES: usize = 7000;
 
+/// The prefix of the `REASON` of an instance that has no worker.
+pub const UNPLACED: &str = "no worker takes it: ";
+
 declare! {
     /// A request to start, change or stop an app.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -8,9 +8,6 @@ use crate::{Address, ServerId};
 /// The shared value `mutirao.drain:ID` exists while this worker or master is drained. It holds a [`DrainMark`].
 pub const DRAIN_PREFIX: &str = "mutirao.drain:";
 
-/// The prefix of a drained master's `REASON` in `NODES`.
-pub const DRAINED: &str = "drained by an operator";
-
 /// The longest key of a shared value, in bytes.
 const MAX_KEY_BYTES: usize = 128;
 

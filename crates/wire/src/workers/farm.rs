@@ -18,7 +18,8 @@ use crate::declaration::codecs::{
     AnyNumber, AttemptList, FailoverList, LenientName, LenientReason, MethodField, OpaqueJson, ServiceField, SlotCount,
     WatchFlags,
 };
-use crate::declaration::declare::{Flat, MoreFlag, NodeName, OrDefault, PagedList, Sparse, declare, words};
+use crate::declaration::declare::{Flat, MoreFlag, NodeName, OrDefault, Sparse, declare, words};
+use crate::facts::{Facts, InFacts, PageWithFacts};
 use crate::{Address, Epoch, Host, JobId, Json, LoanId, ServerId, ServiceName, ServiceOffer, Terms, Watch};
 
 declare! {
@@ -158,6 +159,8 @@ pub struct WorkerStatus {
     pub detail: Option<String>,
     /// `RETRY`, only with `NOK`: whether another attempt may succeed. Default true.
     pub retry: bool,
+    /// `CAUSE` of a failed attempt. Third-party workers may omit it.
+    pub cause: Option<crate::cause::Cause>,
 }
 
 /// `{"STATUS":"ACK"}`: the master acknowledges a worker's status. One family of classroom programs also sends it in
@@ -199,6 +202,10 @@ declare! {
         pub last_seen: Duration = "LAST_SEEN_MS",
         /// `REASON` why the worker has this status.
         pub reason: String = "REASON" as OrDefault,
+        /// The worker's resources, as it reported them.
+        pub resources: Option<crate::needs::WorkerResources> = "HAS",
+        /// The values that `reason` mentions.
+        pub facts: Box<Facts> = "" as InFacts,
     }
 }
 
@@ -227,7 +234,7 @@ declare! {
         /// `SERVER_ID` of the master.
         pub server_id: ServerId = "SERVER_ID",
         /// `WORKERS`.
-        pub workers: Vec<WorkerView> = "WORKERS" as PagedList,
+        pub workers: Vec<WorkerView> = "WORKERS" as PageWithFacts,
         /// `MORE`: whether more workers follow. To get them, ask again with the last `WORKER_UUID` as `AFTER`.
         pub more: bool = "MORE" as MoreFlag,
     }

@@ -10,15 +10,6 @@ use crate::timeline::AttemptState;
 use crate::usage::ResourceUsage;
 use crate::{Address, Attempt, AttemptProgress, JobStatus, Json, ServerId, ServiceName};
 
-/// In a worker's `REASON` in `WORKERS`, this text precedes the reason why it takes no guests.
-pub const NOT_LENT: &str = "; not lent: ";
-
-/// In a worker's `REASON` in `WORKERS`, this text precedes the host of an unnamed worker.
-pub const AT_HOST: &str = "; it is at ";
-
-/// In a worker's `REASON` in `WORKERS`, this text precedes the last clause, which lists the worker's resources.
-pub const HAS_PREFIX: &str = "; it has ";
-
 declare! {
     /// A `LOANS` request for the neighbours and their guest jobs. An older master ignores these fields, and lists its
     /// loans.

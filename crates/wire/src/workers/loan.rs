@@ -29,11 +29,11 @@ use crate::declaration::codecs::{
     AtMost, BoundedEpoch, END_RESERVE, InRange, LoanDirection, LoanIds, MAX_LEASE_MS, RaftNumber,
 };
 use crate::declaration::declare::{
-    Codec, Declared, FieldValue, MAX_TEXT_BYTES, MessageText, MoreFlag, OrDefault, PagedList, PlainCodec, declare,
-    words,
+    Codec, Declared, FieldValue, MAX_TEXT_BYTES, MessageText, MoreFlag, OrDefault, PlainCodec, declare, words,
 };
 use crate::declaration::parts::{FieldError, JsonParts};
 use crate::encode::ObjectWriter;
+use crate::facts::{Facts, InFacts, PageWithFacts};
 use crate::{Address, MAX_ADOPTED, MAX_LINE_BYTES, ServerId, ServiceName};
 
 /// The format of a program's loan messages.
@@ -464,7 +464,7 @@ declare! {
         /// `ASKED`: which masters this node has outstanding loan requests to, or why it is not requesting workers.
         pub asks: String = "ASKED" as MessageText<MAX_TEXT_BYTES>,
         /// `LOANS`.
-        pub loans: Vec<LoanView> = "LOANS" as PagedList,
+        pub loans: Vec<LoanView> = "LOANS" as PageWithFacts,
         /// `MORE`: whether more loans follow. To get them, ask again with the last `LOAN_ID` as `AFTER`.
         pub more: bool = "MORE" as MoreFlag,
     }
@@ -496,6 +496,8 @@ declare! {
         pub done: u64 = "DONE",
         /// `REASON` why the loan has this status.
         pub reason: String = "REASON" as MessageText<MAX_TEXT_BYTES>,
+        /// The values that `reason` mentions.
+        pub facts: Box<Facts> = "" as InFacts,
     }
 }
 

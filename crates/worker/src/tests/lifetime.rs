@@ -23,8 +23,8 @@ fn serve(harness: &mut WorkerHarness, link: LinkId, seconds: u32) {
 
 /// The cause of each result that the worker holds. `None` stands for success.
 fn causes(harness: &WorkerHarness) -> Vec<Option<Cause>> {
-    let extras = harness.worker.jobs.results().into_iter().map(|report| report.body().take_extra());
-    extras.map(|extra| if let ExtraKeys::CauseCodes(codes) = extra? { Some(codes.cause()) } else { None }).collect()
+    let bodies = harness.worker.jobs.results().into_iter().map(|report| report.body());
+    bodies.map(|body| if let Body::WorkerStatus(status) = body { status.cause } else { None }).collect()
 }
 
 #[test]

@@ -142,7 +142,7 @@ fn a_job_that_sigterm_ends_is_handed_back_only_by_a_worker_that_stops() {
         );
         harness.collect();
         let Some(Body::WorkerStatus(status)) = harness.sent().pop() else { panic!("no status after {detail}") };
-        let is_refusal = message_text::status_cause(&status).is_refusal();
+        let is_refusal = status.cause.is_some_and(Cause::is_refusal);
         assert_eq!((status.retry, is_refusal), (is_handed_back, is_handed_back), "{detail}");
     }
 }

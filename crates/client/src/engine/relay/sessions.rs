@@ -11,7 +11,6 @@ use std::time::Instant;
 use std::{io, thread};
 
 use mutirao_transport::blocking::is_timeout;
-use mutirao_wire::cause::upgrade_legacy_answer;
 use serde_json::Value;
 
 use super::requests::{RelayHead, RelayedRequests};
@@ -205,11 +204,8 @@ impl SharedRelay {
             let now = Instant::now();
             let mut forwarded = Vec::new();
             for line in lines.into_iter().filter(|line| requests.on_answer(line, now)) {
-                // Add the cause codes that an older master omits.
-                match str::from_utf8(&line).ok().and_then(upgrade_legacy_answer) {
-                    Some(line) => forwarded.extend(line),
-                    None => forwarded.extend([&line[..], b"\n"].concat()),
-                }
+                forwarded.extend(line);
+                forwarded.push(b'\n');
             }
             let refusal = requests.tick(now, !has_received && last_seen.elapsed() >= LIVENESS_INTERVAL);
             sessions.send();

@@ -114,7 +114,7 @@ impl DialectHandler<'_> {
             loans.peer_alive(&server_id, now);
         }
         self.registry.set_answer_form(link, true, Vec::new());
-        self.registry.on_answer(link, None, HeartbeatAnswer { server_id, presence: None }, now);
+        self.registry.on_answer(link, None, HeartbeatAnswer { server_id, presence: None, details: None }, now);
         self.registry.set_description(link, party.node_label.clone(), problem);
         self.course.peers.insert(address, CoursePeer { party, local_address });
     }

@@ -142,7 +142,7 @@ impl DialectHandler<'_> {
         let ack = Payload::TaskAck { task_id, attempt_id, accepted: verdict.is_ok(), reason: Some(reason.to_owned()) };
         let Ok((_, job)) = verdict else { return self.course.answer(requester, ack, now) };
         let reply = self.defer(requester.reply.link, PendingCourseRequest::Ack(requester, Box::new(ack)));
-        let query = ResultQuery { job: JobRef::Id(job), wait: None, output: Watch::No };
+        let query = ResultQuery { job: JobRef::Id(job), wait: None, output: Watch::No, cursor: None };
         self.outbox.redispatch(reply, Body::Result(Box::new(query)));
     }
 
@@ -193,8 +193,15 @@ impl DialectHandler<'_> {
 
     fn end_attempt(&mut self, link: LinkId, sum: Result<u64, String>) {
         let result = sum.as_ref().ok().map(|sum| Json::of(&json!({ "sum": sum })));
-        let status =
-            WorkerStatus { worker: None, attempt: None, ok: sum.is_ok(), result, detail: sum.err(), retry: true };
+        let status = WorkerStatus {
+            worker: None,
+            attempt: None,
+            ok: sum.is_ok(),
+            result,
+            detail: sum.err(),
+            retry: true,
+            cause: None,
+        };
         let reply = self.defer(link, PendingCourseRequest::NoReply);
         self.outbox.redispatch(reply, Body::WorkerStatus(Box::new(status)));
     }

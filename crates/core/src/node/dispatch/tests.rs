@@ -97,7 +97,8 @@ fn a_worker_with_a_full_disk_is_avoided_until_it_is_resumed() {
     bench.submit("one", json!({"BATCH": "b"}));
     let id = bench.running[0].1.job_id.to_string();
     let detail = format!("{}: x", mutirao_state_machine::refusals::DISK_IS_FULL);
-    let full = json!({"STATUS": "NOK", "TASK": "JOB", "RETRY": true, "DETAIL": detail, "JOB_ID": id, "ATTEMPT": 1});
+    let full =
+        json!({"STATUS": "NOK", "TASK": "JOB", "DETAIL": detail, "CAUSE": "DISK_FULL", "JOB_ID": id, "ATTEMPT": 1});
     assert!(bench.receive(WORKER, &full).is_empty());
     assert!(bench.why("one").contains(&detail));
     assert_eq!(bench.receive(CLIENT, &json!({"TASK": "CONTROL", "ACTION": "RESUME", "WORKER_UUID": "w"})), ["one"]);

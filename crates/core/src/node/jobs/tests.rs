@@ -100,7 +100,8 @@ fn a_client_waiting_for_a_slow_disk_gets_an_error_and_never_an_acceptance() {
     assert!(!retry, "the same line would make another job");
     assert_eq!(slow(third), (format!("{SLOW} 10.0 s; {maybe}0; ask again with its KEY or JOB_ID").as_str(), true));
 
-    let query = ResultQuery { job: JobRef::Key("k".to_owned()), wait: Some(Duration::ZERO), output: Watch::No };
+    let query =
+        ResultQuery { job: JobRef::Key("k".to_owned()), wait: Some(Duration::ZERO), output: Watch::No, cursor: None };
     let now = node.own.now;
     assert_eq!(exchange(&mut node, 6, Body::Result(Box::new(query)), now), []);
     let sent = advance_to(&mut node, 10_600);
@@ -123,7 +124,7 @@ fn a_change_stalled_on_a_slow_disk_gets_an_error_saying_that_it_may_not_last() {
     assert_eq!(exchange(&mut node, 2, Body::Bury(it()), Time::ZERO), []);
     assert_eq!(advance_to(&mut node, 4000), []);
     let now = node.own.now;
-    assert_eq!(exchange(&mut node, 4, Body::Cancel(it()), now), []);
+    assert_eq!(exchange(&mut node, 4, Body::cancel(it()), now), []);
     let sent = advance_to(&mut node, 14_000);
     let [(10_000, 2, buried), (14_000, 4, cancelled)] = sent.as_slice() else { panic!("{sent:?}") };
     for body in [buried, cancelled] {
@@ -215,12 +216,12 @@ fn a_client_waiting_for_a_failed_write_gets_an_error() {
         other => panic!("{other:?}"),
     };
     let known = || JobRef::Key("k".to_owned());
-    let query = |wait| ResultQuery { job: known(), wait, output: Watch::No };
+    let query = |wait| ResultQuery { job: known(), wait, output: Watch::No, cursor: None };
     let submit = Submit { key: Some("k".to_owned()), ..job("sleep", "run") };
     exchange(&mut node, 0, Body::Submit(Box::new(submit)), Time::ZERO);
     node.handle(Input::Written { through: mutirao_state_machine::Ticket(1) }, Time::ZERO);
     assert_eq!(sent_on(&mut node, 0).len(), 1);
-    assert_eq!(exchange(&mut node, 2, Body::Cancel(known()), Time::ZERO), []);
+    assert_eq!(exchange(&mut node, 2, Body::cancel(known()), Time::ZERO), []);
     let wait = Some(Duration::from_millis(5));
     assert_eq!(exchange(&mut node, 4, Body::Result(Box::new(query(wait))), Time::ZERO), []);
     let from = mutirao_state_machine::Ticket(2);
@@ -278,7 +279,8 @@ proptest! {
                         detail: None,
                         retry: true,
                         attempt: Some(attempt),
-                    };
+                    cause: None,
+                };
                     (2 + 2 * nth, Body::WorkerStatus(Box::new(status)))
                 }
             };
@@ -364,7 +366,7 @@ fn clients_are_redirected_only_after_five_seconds_without_a_borrowed_worker() {
     };
     let server_id = presence.server_id.clone();
     let presence = Some(Box::new(presence));
-    let answer = Body::HeartbeatAnswer(mutirao_wire::HeartbeatAnswer { server_id, presence });
+    let answer = Body::HeartbeatAnswer(mutirao_wire::HeartbeatAnswer { server_id, presence, details: None });
     exchange(&mut node, beat.0, answer, Time::ZERO);
     for link in [2, 4] {
         node.handle(Input::LinkOpened { link: LinkId(link), local: near, remote: near }, Time::ZERO);
@@ -511,7 +513,10 @@ fn no_answer_shows_a_result_before_it_is_stored() {
 fn an_attempt_that_is_handed_back_is_acknowledged_when_that_is_stored() {
     let mut node = about_to_start();
     written(&mut node, 2);
-    assert_eq!(report_result(&mut node, r#""STATUS":"NOK","DETAIL":"the worker is draining","RETRY":true"#), []);
+    assert_eq!(
+        report_result(&mut node, r#""STATUS":"NOK","DETAIL":"the worker is draining","CAUSE":"HANDED_BACK""#),
+        []
+    );
     assert!(written(&mut node, 4).iter().any(|body| matches!(body, Body::StatusAck(_))));
 }
 

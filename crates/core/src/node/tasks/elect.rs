@@ -8,8 +8,7 @@ use mutirao_peers::registry::Registry;
 use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::masters::Participation;
-use mutirao_wire::cause::ExtraKeys;
-use mutirao_wire::non_voters::{MAX_NON_VOTERS, NonVoter, NonVoterCause, NonVoters};
+use mutirao_wire::non_voters::{MAX_NON_VOTERS, NonVoter, NonVoterCause};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ElectAnswer, RequestId, Role, ServerId, Status};
 
@@ -58,7 +57,8 @@ fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> Body {
         let more = if count > 1 { format!("; {count} reachable peers do not vote") } else { String::new() };
         answer.reason.get_or_insert(format!("{name} at {address} takes no part in this election: {reason}{more}"));
     }
-    Body::ElectAnswer(Box::new(answer)).with(ExtraKeys::NonVoters(NonVoters { peers }))
+    answer.non_voters = peers;
+    Body::ElectAnswer(Box::new(answer))
 }
 
 /// Explains why a peer does not vote. `None` for a master that is founding or joining the group together with this one.

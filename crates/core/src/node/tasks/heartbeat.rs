@@ -4,7 +4,6 @@
 //! does not get here, because the connection answers it with a prepared line (`wire/dialect/edge.rs`).
 
 use mutirao_state_machine::LinkId;
-use mutirao_wire::third_party::HeartbeatDetails;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, ErrorAnswer, ErrorCode, Heartbeat, HeartbeatAnswer, Listens, Message, Presence, RequestId, Role,
@@ -55,9 +54,9 @@ impl Peers<'_> {
         link: LinkId,
         id: Option<&RequestId>,
         mut answer: HeartbeatAnswer,
-        details: HeartbeatDetails,
         now: Time,
     ) {
+        let details = *answer.details.take().unwrap_or_default();
         answer.presence.take_if(|presence| self.is_own_heartbeat_sent_back(link, presence, now));
         if let Some(presence) = &mut answer.presence {
             self.discard_mirrored_fields(link, presence);
@@ -148,6 +147,10 @@ impl SelfDescription<'_> {
     /// Builds the answer to a heartbeat, without recording anything about its sender.
     pub(in crate::node) fn heartbeat_answer(&self, link: LinkId, heartbeat: &Heartbeat) -> Body {
         let presence = heartbeat.presence.as_ref().map(|_| Box::new(self.presence(link)));
-        Body::HeartbeatAnswer(HeartbeatAnswer { server_id: self.own.identity.server_id.clone(), presence })
+        Body::HeartbeatAnswer(HeartbeatAnswer {
+            server_id: self.own.identity.server_id.clone(),
+            presence,
+            details: None,
+        })
     }
 }

@@ -31,7 +31,7 @@ fn s2_ct02_a_borrowed_worker_is_known_as_one_and_served_all_the_same() {
     assert_eq!(harness.view("W-B1").owner.as_deref(), Some("SERVER_2"));
     let reply = harness.reply(0);
     let worker = Some(id("W-B1"));
-    let status = WorkerStatus { worker, attempt: None, ok: true, result: None, detail: None, retry: true };
+    let status = WorkerStatus { worker, attempt: None, ok: true, result: None, detail: None, retry: true, cause: None };
     harness.report(reply, status);
     let finished = "worker W-B1, borrowed from SERVER_2 has finished job j, attempt 1: OK";
     assert!(
@@ -332,7 +332,8 @@ fn the_recorded_cycle_of_2025_2() {
         let reply = harness.reply(link);
         let result = Json::new(r#"{"CPF":"11111111111","SALDO":"25.000"}"#);
         let who = Some(id(worker));
-        let status = WorkerStatus { worker: who, attempt: None, ok: true, result, detail: None, retry: true };
+        let status =
+            WorkerStatus { worker: who, attempt: None, ok: true, result, detail: None, retry: true, cause: None };
         harness.report(reply, status);
         harness.effects();
         assert!(matches!(harness.ended()[..], [(_, _, Outcome::Ok(result))] if result.as_str().contains("SALDO")));

@@ -117,6 +117,7 @@ impl NodeModel {
                     result: None,
                     detail: None,
                     retry: true,
+                    cause: None,
                 };
                 self.harness.report(reply, status);
                 if let Some((attempt, worker, _)) = self.harness.ended.take() {

@@ -24,8 +24,7 @@ impl SlotLoans {
         for lender in self.lenders_for(ready_queue) {
             let Some(session) = &lender.session else { continue };
             let name = &lender.partner.name;
-            let refusal =
-                session.refusal.as_ref().and_then(|sentence| find_applicable(&session.refusals, sentence, ready_queue));
+            let refusal = find_applicable(&session.refusals, ready_queue);
             if !ready_queue.needs.is_plain() && !lender.partner.accepts_needs {
                 clauses.push((
                     Cause::TooOld,
@@ -115,7 +114,7 @@ impl SlotLoans {
     /// Whether a lender has been asked for slots for a ready queue, and has not refused.
     pub fn has_accepted_request(&self, lender: &ServerId, ready_queue: &ReadyQueueInfo) -> bool {
         self.borrowing.lenders.get(lender).and_then(|lender| lender.session.as_ref()).is_some_and(|session| {
-            let refusal = session.refusal.as_ref().and_then(|it| find_applicable(&session.refusals, it, ready_queue));
+            let refusal = find_applicable(&session.refusals, ready_queue);
             refusal.is_none()
                 && session.sent_wants.iter().any(|it| it.method == ready_queue.method && it.needs == ready_queue.needs)
         })

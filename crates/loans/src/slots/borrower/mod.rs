@@ -24,7 +24,6 @@ use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, MAX_WORKERS, Outcome};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::is_fetching;
-use mutirao_wire::message_text;
 use mutirao_wire::series::SlotReport;
 use mutirao_wire::setup::NeighbourOrigin;
 use mutirao_wire::slots::{
@@ -412,7 +411,7 @@ impl SlotLoans {
     }
 
     fn on_ended(&mut self, id: &ServerId, ended: GuestEnded, now: Time) {
-        let cause = ended.cause.unwrap_or_else(|| message_text::guest_cause(&ended));
+        let cause = ended.cause.unwrap_or_default();
         let GuestEnded { worker, attempt, ending, detail, retry, methods, is_isolated, result, .. } = ended;
         let Some(lender) = self.borrowing.lenders.get_mut(id) else { return };
         if let Some(session) = &mut lender.session {

@@ -1,11 +1,9 @@
 //! Tracks the software that lenders report for their workers, and explains which lenders lack what a job needs.
 
 use mutirao_conventions::software::TOO_OLD;
-use mutirao_wire::cause::Cause;
-use mutirao_wire::{ServerId, conda};
+use mutirao_wire::ServerId;
 
 use super::LenderState;
-use crate::slots::refusals::find_applicable;
 use crate::slots::{ReadyQueueInfo, SlotLoans};
 
 /// The `python3` version of a worker that a lender has offered.
@@ -44,18 +42,8 @@ impl SlotLoans {
             if !partner.accepts_needs {
                 return Some(format!("has {TOO_OLD}"));
             }
-            if !session.refusals.is_empty() {
-                let refusal = session.refusals.iter().find(|refusal| refusal.needs == ready_queue.needs)?;
-                return Some(format!("has {}", refusal.has.as_ref()?));
-            }
-            // Only earlier releases send the refusal as text without its structured form.
-            match find_applicable(&[], session.refusal.as_ref()?, ready_queue)? {
-                (cause, _) if cause.is_unplaceable() && ready_queue.needs.has_name(conda::NEED) => {
-                    Some(format!("has {TOO_OLD}"))
-                }
-                (Cause::NoPython, clause) => Some(clause.to_owned()),
-                _ => None,
-            }
+            let refusal = session.refusals.iter().find(|refusal| refusal.needs == ready_queue.needs)?;
+            Some(format!("has {}", refusal.has.as_ref()?))
         };
         let explain =
             |lender: &LenderState| Some(format!("{} cannot run these jobs: it {}", lender.partner.name, why(lender)?));

@@ -434,7 +434,7 @@ fn no_command_runs_for_an_unauthenticated_master() {
 
 #[test]
 fn each_job_reports_the_refusal_that_applies_to_it() {
-    use super::refusals::{find_applicable, for_all_jobs, method_not_allowed, needs_unmet, to_text};
+    use super::refusals::{find_applicable, for_all_jobs, method_not_allowed, needs_unmet};
     let needing =
         |name| ReadyQueueInfo { needs: mutirao_wire::Needs::default().with_named([name]).unwrap(), ..sleep() };
     let ready_queues = [ready_queue("primes", 0), needing("gpu"), needing("licence"), sleep()];
@@ -450,12 +450,7 @@ fn each_job_reports_the_refusal_that_applies_to_it() {
         refusal.needs = queue.needs.clone();
     }
     for (queue, clause) in ready_queues.iter().zip(&clauses) {
-        assert_eq!(find_applicable(&refusals, "other words", queue).unwrap().1, clause);
-        assert_eq!(
-            find_applicable(&[], &to_text(&refusals).unwrap(), queue).unwrap().1,
-            clause,
-            "from an earlier release"
-        );
+        assert_eq!(find_applicable(&refusals, queue).unwrap().1, clause);
     }
 }
 

@@ -27,10 +27,11 @@ use mutirao_wire::{
 use super::demand::OfferedServices;
 use super::workers::{BorrowStage, IncomingLoan};
 use super::{MAX_LEGACY_PEERS, WorkerBorrower};
-use crate::whole::Saturation;
 use crate::whole::context::{format_seconds, format_workers};
 use crate::whole::deadlines::remove_where;
-use crate::whole::{LoanNotice, LoanParty, LoanPeer, LoanRequestToken, MAX_PROMISED, MAX_ROUND, WorkerLoans};
+use crate::whole::{
+    LoanNotice, LoanParty, LoanPeer, LoanRequestToken, MAX_PROMISED, MAX_ROUND, Saturation, WorkerLoans,
+};
 
 /// The delay after a round of requests to peers, which gives the load time to reflect the newly borrowed workers.
 const ROUND_DELAY: Duration = Duration::from_secs(2);
@@ -599,6 +600,7 @@ impl PromisedWorker {
             age: now.since(self.since),
             done: 0,
             reason: format!("promised by {}, but not connected yet", self.name),
+            facts: Box::default(),
         })
     }
 }

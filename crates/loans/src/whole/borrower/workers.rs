@@ -130,6 +130,7 @@ impl IncomingLoan {
             age: now.since(self.since),
             done: self.done,
             reason: self.reason.clone(),
+            facts: Box::default(),
         }
     }
 }

@@ -7,9 +7,8 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{LoanState, LoanView, ServerId, ServiceName};
 
 use super::{LedgerStatus, LendStage, OutgoingLoan, RenewalMode, WorkerLender};
-use crate::whole::WholeLoan;
 use crate::whole::context::LoanContext;
-use crate::whole::{MAX_LOANS, MAX_PENDING_GRANTS, WorkerLoans, third_party_loan_limit};
+use crate::whole::{MAX_LOANS, MAX_PENDING_GRANTS, WholeLoan, WorkerLoans, third_party_loan_limit};
 
 impl WorkerLender {
     /// The number of lent workers: reserved, on their way, or at a borrower.
@@ -113,6 +112,7 @@ impl OutgoingLoan {
             age: now.since(self.since),
             done: 0,
             reason: self.reason.clone(),
+            facts: Box::default(),
         }
     }
 }

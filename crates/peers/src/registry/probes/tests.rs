@@ -74,7 +74,7 @@ impl ProbeBench {
             load: Default::default(),
             services: Vec::new(),
         };
-        let answer = HeartbeatAnswer { server_id, presence: is_master.then(|| Box::new(presence)) };
+        let answer = HeartbeatAnswer { server_id, presence: is_master.then(|| Box::new(presence)), details: None };
         self.registry.on_answer(self.link, None, answer, self.now);
         self.sent()
     }
@@ -222,8 +222,7 @@ fn an_entry_has_the_cpu_load_that_its_score_assumes_and_notes_that_it_is_unrepor
     let load = entry.load.unwrap();
     assert_eq!((load.cpu, load.pending), (Permille::new(500), 3));
     assert_eq!(entry.score, Some(mutirao_wire::Score::of(load.cpu, entry.rtt.unwrap())));
-    let (_, notes) = bench.registry.notes().next().unwrap();
-    assert_eq!(notes.unreported, [LoadField::Cpu, LoadField::Memory, LoadField::Running]);
+    assert_eq!(entry.unreported, [LoadField::Cpu, LoadField::Memory, LoadField::Running]);
 }
 
 #[test]

@@ -69,7 +69,7 @@ impl BatchReader<'_> {
             let remaining = remaining.filter(|remaining| longest <= usual.max(*remaining));
             let age = SignedTime::at(now).since(row.first_accepted);
             let work = Duration::from_millis(work);
-            let (sent_cause, held) = query.name.as_ref().and_then(|name| self.why_batch_is_blocked(name)).unzip();
+            let (cause, held) = query.name.as_ref().and_then(|name| self.why_batch_is_blocked(name)).unzip();
             let is_complete = Some(
                 halves + row.jobs[column(None)] + row.truncated == 0
                     && !batch.has_missing_jobs()
@@ -86,7 +86,7 @@ impl BatchReader<'_> {
                 work,
                 remaining,
                 held,
-                sent_cause,
+                cause,
                 is_complete,
                 is_outdated: None,
                 traffic: Default::default(),

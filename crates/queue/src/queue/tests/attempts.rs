@@ -65,6 +65,23 @@ fn the_cause_code_survives_a_restart_whatever_the_reason_text() {
 }
 
 #[test]
+fn an_end_that_was_stored_without_a_code_has_the_cause_of_its_reason() {
+    for (status, reason, cause) in [
+        (JobStatus::Nok, "the setup has failed: exit status 1", Cause::SetupFailed),
+        (JobStatus::Nok, "PARAMS `dir` is \"/a\"; expected a directory that exists", Cause::NoDirectory),
+        (JobStatus::Nok, "the setup has failed before", Cause::Other),
+        (JobStatus::Buried, "somebody buried it; before that: x", Cause::BuriedOnRequest),
+    ] {
+        let mut harness = QueueHarness::durable();
+        let number = JobNumber::first(6);
+        let end = JobEnd { status, attempt: 1, worker: None, result: None, reason: Some(reason.into()) };
+        let state = StoredState::Ended(Box::new(end));
+        harness.queue.restore(stored(number, spec(Duration::ZERO, 4), state, SECOND, SECOND), harness.now);
+        assert_eq!(harness.queue.report().cause(number), cause, "{reason}");
+    }
+}
+
+#[test]
 fn a_timed_out_attempt_is_stopped_but_its_late_result_still_wins() {
     let mut harness = QueueHarness::memory();
     let number = harness.submit(Submit { timeout: Some(SECOND * 5), ..job("query") });

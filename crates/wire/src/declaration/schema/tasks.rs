@@ -7,12 +7,10 @@ use std::sync::LazyLock;
 
 use super::Schema::{Any, Flat, Word};
 use super::{FieldSchema, ObjectForm, Schema, field};
-use crate::cause::CauseCodes;
 use crate::declaration::declare::{Declared, FieldValue};
 use crate::declaration::tasks::TaskDeclaration;
 use crate::message::TASKS;
-use crate::node_notes::ListedNode;
-use crate::{Body, JobAnswer, JobTask, NodesAnswer, Permission, Redirect, ServerId, decode};
+use crate::{Body, JobAnswer, JobTask, Permission, Redirect, ServerId, decode};
 
 /// Requests that need no permission, but only make sense on a connection between nodes.
 const HANDSHAKE: [(&str, &str); 2] = [("AUTH", "CHALLENGE"), ("AUTH", "PROVE")];
@@ -95,13 +93,6 @@ fn decode_example(task: &str, form: &ObjectForm) -> Option<Body> {
     decode(line.to_string().as_bytes()).ok().map(|message| message.body)
 }
 
-const JOB_ANSWER_FIELDS: &[FieldSchema] =
-    &[field("", Flat(JobAnswer::FIELDS), ""), field("", Flat(CauseCodes::FIELDS), "")];
-
-/// The later `NODES` replaces that of the published struct, whose entries lack some keys.
-const NODES_ANSWER_FIELDS: &[FieldSchema] =
-    &[field("", Flat(NodesAnswer::FIELDS), ""), field("NODES", Vec::<ListedNode>::SCHEMA, "The entries.")];
-
 fn answers(task: &TaskDeclaration) -> Vec<ObjectForm> {
     let mut answers = Vec::new();
     let mut add = |title, response, content| {
@@ -111,13 +102,13 @@ fn answers(task: &TaskDeclaration) -> Vec<ObjectForm> {
     };
     let flat = |fields| field("", Flat(fields), "");
     for answer in task.answers.iter().filter(|answer| !NODE_ONLY_ANSWERS.contains(&answer.key)) {
-        add(answer.key, "OK", if answer.key == "NodesAnswer" { flat(NODES_ANSWER_FIELDS) } else { *answer });
+        add(answer.key, "OK", *answer);
     }
     match task.name {
         "HEARTBEAT" => add("HeartbeatAnswer", "ALIVE", field("SERVER_ID", ServerId::SCHEMA, "Who answers.")),
-        "QUERY" => add("JobAnswer", "OK", flat(JOB_ANSWER_FIELDS)),
+        "QUERY" => add("JobAnswer", "OK", flat(JobAnswer::FIELDS)),
         name if JobTask::parse(name).is_some() => {
-            add("JobAnswer", "OK", flat(JOB_ANSWER_FIELDS));
+            add("JobAnswer", "OK", flat(JobAnswer::FIELDS));
             add("UsageAnswer", "OK", flat(USAGE));
         }
         _ => {}

@@ -63,10 +63,10 @@ const PROTOCOL_TABLES: &[ManualTable] = &[
     ("## Native workers", 1, &[of::<WorkerWelcome>(), of::<Terms>()], &["TASK", "RESPONSE"]),
     ("### HELLO", 0, &[of::<HelloAnswer>(), FLAGS, of::<Presence>(), of::<LoadReport>()], &["SERVICES"]),
     ("### NODES", 0, &[of::<NodesAnswer>()], &[]),
-    ("### NODES", 1, &[of::<NodeEntry>(), of::<LoadReport>(), of::<node_notes::NodeNotes>()], &["GROUP_ID", "LEADS"]),
-    ("### WORKERS", 0, &[of::<WorkerView>()], &["HAS"]),
+    ("### NODES", 1, &[of::<NodeEntry>(), of::<LoadReport>()], &["GROUP_ID", "LEADS"]),
+    ("### WORKERS", 0, &[of::<WorkerView>()], &[]),
     ("### LOAD", 0, &[of::<LoadAnswer>(), of::<LoadReport>()], &[]),
-    ("### EVENTS", 0, &[of::<Event>()], &["TASK", "JOB_ID", "LOAN_ID"]),
+    ("### EVENTS", 0, &[of::<Event>()], &["TASK"]),
     ("### WHY", 0, &[of::<WhyQuery>()], &[]),
 ];
 
@@ -74,12 +74,7 @@ const AGREEMENT_TABLES: &[ManualTable] = &[
     ("## In HEARTBEAT and HELLO", 0, &[of::<GroupPresence>()], &[]),
     ("## The proof of the key", 0, &[of::<Proof>()], &["PROVED"]),
     ("## The common header", 0, &[of::<Envelope>()], &[]),
-    (
-        "## ELECT",
-        0,
-        &[of::<ElectAnswer>(), of::<crate::non_voters::NonVoters>()],
-        &["LEADER_RAFT_ID", "LEADER_NAME", "LEADER_ADDRESS", "LEADER_STATUS"],
-    ),
+    ("## ELECT", 0, &[of::<ElectAnswer>()], &["LEADER_RAFT_ID", "LEADER_NAME", "LEADER_ADDRESS", "LEADER_STATUS"]),
     ("## ELECT", 1, &[of::<ElectKind>()], &["KIND"]),
     ("## ELECT", 2, &[of::<ElectVote>()], &["KIND"]),
     ("## AGREE", 0, &[of::<LedgerAnswer>()], &[]),

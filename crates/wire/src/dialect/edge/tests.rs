@@ -74,7 +74,7 @@ impl EdgeHarness {
     /// Records a decoded result, and answers heartbeats with a full native answer, as the core would.
     fn handle(&mut self, decoded: Decoded) {
         if let Decoded::Message(Message { id, body: Body::Heartbeat(_) }) = &decoded {
-            let answer = HeartbeatAnswer { server_id: me(), presence: Some(presence()) };
+            let answer = HeartbeatAnswer { server_id: me(), presence: Some(presence()), details: None };
             self.edge.render(&Message { id: id.clone(), body: Body::HeartbeatAnswer(answer) }, &mut self.out);
         }
         self.decoded.push(decoded);

@@ -196,6 +196,7 @@ fn elect_answer() -> impl Strategy<Value = ElectAnswer> {
                 quorum,
                 spare,
                 reason,
+                non_voters: Vec::new(),
             }
         },
     )
@@ -398,6 +399,7 @@ fn election_messages_have_the_documented_format() {
         quorum: false,
         spare: 0,
         reason: Some("it waits".to_owned()),
+        non_voters: Vec::new(),
     };
     assert_line(
         Body::ElectAnswer(Box::new(answer.clone())),
@@ -711,6 +713,7 @@ fn the_longest_lines_of_a_group_fit_a_line() {
         quorum: false,
         spare: 0,
         reason: Some("\"".repeat(MAX_LINE_BYTES)),
+        non_voters: Vec::new(),
     };
     let members = MembersAnswer {
         server_id: longest.server_id.clone(),

@@ -185,6 +185,7 @@ fn loan_view() -> impl Strategy<Value = LoanView> {
             age,
             done,
             reason,
+            facts: Box::default(),
         },
     )
 }
@@ -299,6 +300,7 @@ fn the_longest_loan_messages_fit_a_line() {
         age: Duration::MAX,
         done: u64::MAX,
         reason,
+        facts: Box::default(),
     };
     let answer = LoansAnswer {
         server_id: longest_id(),

@@ -177,7 +177,11 @@ impl<'a> ReplayHost<'a> {
         match output {
             Output::Open { link, address, .. } if self.run.refuses(&address.to_string(), self.now) => {
                 self.refused.insert(address.to_string());
-                return Some(Input::LinkRefused { link, reason: "connection refused".to_owned() });
+                return Some(Input::LinkRefused {
+                    link,
+                    reason: "connection refused".to_owned(),
+                    is_port_closed: true,
+                });
             }
             Output::Open { link, address, .. } => {
                 let local = self.node.own.config.bind;
