@@ -8,13 +8,11 @@ use mutirao_client::ask::{AskError, excerpt};
 use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_client::question::{WithLines, each_page, question};
 use mutirao_wire as wire;
-use mutirao_wire::facts::Facts;
-use mutirao_wire::node_notes::RegistryNotes;
 use mutirao_wire::text::{counted, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
-    Address, Body, Capability, ElectAnswer, GroupRole, HelloAnswer, LoadAnswer, LoadReport, Message, NodeEntry,
-    NodesAnswer, NodesQuery, Permille, Status,
+    Address, Body, ElectAnswer, GroupRole, HelloAnswer, LoadAnswer, LoadReport, Message, NodeEntry, NodesAnswer,
+    NodesQuery, Permille, Status,
 };
 use serde_json::{Value, json};
 
@@ -31,7 +29,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Options of `node status`.
 #[derive(Args, Debug)]
-#[command(mut_arg("patience", |arg| arg.long("wait").default_value("5")))]
+#[command(mut_arg("connection_timeout", |arg| arg.default_value("5")))]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     node: NodeArgs,
@@ -96,7 +94,7 @@ impl NodeReport {
 
     fn native(node: &mut Connection, hello: WithLines<HelloAnswer>, rtt: Duration) -> CliResult<NodeReport> {
         let load = question(node, Body::Load, Duration::ZERO)?;
-        // Workers and very old nodes refuse this request.
+        // Workers refuse this request.
         let group = mutirao_client::question::elect(node).ok();
         let mut lines = Vec::new();
         let mut nodes = Vec::new();
@@ -158,7 +156,7 @@ impl NodeReport {
                 let circles = crate::cli::loan::guests::circles(neighbours);
                 text.extend(circles.iter().map(|sentence| format!("\n  circle     {sentence}")));
                 text += &extra_text(&hello.1);
-                [printable(&text)].into_iter().chain(peers(&nodes.1, &nodes.0, viewport)).collect::<Vec<_>>().join("\n")
+                [printable(&text)].into_iter().chain(peers(&nodes.1, viewport)).collect::<Vec<_>>().join("\n")
             }
             NodeReport::ThirdParty { heartbeat, rtt } => {
                 let id = ["SERVER_ID", "SERVER_UUID"].into_iter().find_map(|key| heartbeat[key].as_str());
@@ -177,8 +175,6 @@ impl NodeReport {
 fn native_text(address: &Address, hello: &HelloAnswer, own: &LoadAnswer, rtt: Duration) -> String {
     let HelloAnswer { presence: who, version, dialects, uptime, heartbeats, .. } = hello;
     let LoadReport { cpu, memory, pending, running, workers, saturated } = own.load;
-    let dialects: Vec<&str> =
-        dialects.iter().map(String::as_str).filter(|it| Capability::flags().all(|flag| flag != *it)).collect();
     let percent = |share: Permille| format!("{:.1} %", share.get() as f64 / 10.0);
     let yes_or_no = |flag| if flag { "yes" } else { "no" };
     let hot = match own.cpu_threshold.get() {
@@ -233,15 +229,13 @@ fn extra_text(hello: &HelloAnswer) -> String {
     text
 }
 
-/// Formats the peer table, followed by the reason for each unavailable peer. `lines` are the pages of `NODES`.
-pub(crate) fn peers(nodes: &[NodeEntry], lines: &[String], viewport: Viewport) -> Vec<String> {
+/// Formats the peer table, followed by the reason for each unavailable peer.
+fn peers(nodes: &[NodeEntry], viewport: Viewport) -> Vec<String> {
     if nodes.is_empty() {
         return Vec::new();
     }
-    let facts = Facts::from_lines(lines);
-    let notes = RegistryNotes::from_lines(lines);
-    let rows: Vec<PeerRow> = nodes.iter().map(|node| table::peer_row(node, &notes, Duration::ZERO)).collect();
-    let is_out = |node: &NodeEntry| node.status != Status::Alive || Facts::of_node(node, &facts).is_drained;
+    let rows: Vec<PeerRow> = nodes.iter().map(|node| table::peer_row(node, Duration::ZERO)).collect();
+    let is_out = |node: &NodeEntry| node.status != Status::Alive || node.is_drained;
     let unavailable = nodes.iter().filter(|node| is_out(node) && !node.reason.is_empty());
     let reasons: Vec<String> =
         unavailable.map(|node| printable(&format!("{}: {}", node.address, node.reason))).collect();
@@ -326,6 +320,7 @@ mod tests {
             voters: vec![member(1, "alpha"), member(2, "beta"), member(3, "gamma")],
             learners: Vec::new(),
             reason: None,
+            non_voters: Vec::new(),
         }
     }
 

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use mutirao_os::PROGRAM;
 use mutirao_wire as wire;
 use mutirao_wire::cause::{Cause, CauseCodes};
-use mutirao_wire::message_text::for_display;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
 use mutirao_wire::{
@@ -36,10 +35,13 @@ pub struct NodeReply {
 }
 
 impl NodeReply {
-    /// Machine-readable codes for the cause of an error, or for the reason given in a job's status. This also works for
-    /// older nodes, which do not send the codes.
+    /// Machine-readable codes for the cause of an error, or for the reason given in a job's status.
     pub fn cause_codes(&self) -> CauseCodes {
-        CauseCodes::from_answer(&self.line, &self.message.body)
+        match &self.message.body {
+            Body::JobAnswer(answer) => answer.codes.clone(),
+            Body::Error(error) => error.cause.map(CauseCodes::from).unwrap_or_default(),
+            _ => CauseCodes::default(),
+        }
     }
 }
 
@@ -101,9 +103,7 @@ impl AskError {
     /// Whether the same request may succeed later. If the connection was lost, it may have been carried out already.
     pub fn retry(&self) -> bool {
         match self {
-            AskError::Connection(
-                ConnectionError::Tls(..) | ConnectionError::Unencrypted(_) | ConnectionError::OlderMaster(..),
-            ) => false,
+            AskError::Connection(ConnectionError::Tls(..) | ConnectionError::Unencrypted(_)) => false,
             AskError::Connection(_) | AskError::Redirected(_) | AskError::Unsure(..) => true,
             AskError::Refused(_, answer) => answer.retry,
             _ => false,
@@ -160,8 +160,7 @@ pub(crate) fn is_denial(code: &ErrorCode) -> bool {
     matches!(code, ErrorCode::Unauthorized | ErrorCode::Forbidden)
 }
 
-/// Translates advice in error messages from protocol terms to command-line terms. Some of these phrases are only sent
-/// by older nodes.
+/// Translates advice in error messages from protocol terms to command-line terms.
 const ADVICE: [(&str, &str); 14] = [
     ("WORKERS and NODES list them", "`mutirao member ls` lists them"),
     ("MEMBERS lists them", "`mutirao member ls` lists them"),
@@ -182,7 +181,7 @@ const ADVICE: [(&str, &str); 14] = [
 /// Formats an error answer as a one-line message that names commands instead of protocol tasks.
 pub fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
     let detail = match answer.code {
-        ErrorCode::UnknownTask => "it runs an older version or another program, which does not know this request",
+        ErrorCode::UnknownTask => "it runs another program, which does not know this request",
         _ if answer.detail.is_empty() => answer.code.as_str(),
         _ => answer.detail.trim_end_matches('.'),
     };
@@ -190,13 +189,10 @@ pub fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
         .iter()
         .fold(detail.to_owned(), |detail, (protocol, command)| detail.replace(protocol, &PROGRAM.substitute(command)));
     let hint = match answer.code {
-        ErrorCode::Unauthorized if for_display::demands_tls(answer) => &format!(
+        ErrorCode::Unauthorized if answer.cause == Some(Cause::TlsOnly) => &format!(
             "; to use somebody's lab, ask them for an invitation (`{PROGRAM} invite`); with a token, add --tls-ca FILE"
         ),
-        ErrorCode::Unauthorized if for_display::cannot_read_token(answer) => {
-            "; if you joined as a user, that master is older than 0.7.0 and must be upgraded"
-        }
-        ErrorCode::Unauthorized if for_display::lacks_secret(answer) => "",
+        ErrorCode::Unauthorized if answer.cause == Some(Cause::NoSecret) => "",
         ErrorCode::Unauthorized => {
             "; give a valid token in --token-file or NODE_TOKEN, or in a lab, join with a new invitation"
         }
@@ -239,7 +235,7 @@ pub(crate) fn is_idempotent(body: &Body) -> bool {
         }
         Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::BatchChange(_) | Body::Read(_) | Body::Why(_) => true,
         Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Batch(_) | Body::Timeline(_) => true,
-        Body::History(_) | Body::FleetLogs(_) | Body::InnerCall(_) | Body::Course(_) | Body::Explained(_) => true,
+        Body::History(_) | Body::FleetLogs(_) | Body::InnerCall(_) | Body::Course(_) => true,
         cluster_request!() | node_message!() | job_listing!() | plain_answer!() => true,
     }
 }
@@ -292,9 +288,6 @@ impl RequestChannel for Connection {
     }
 
     fn send(&mut self, message: &Message) -> Result<(), AskError> {
-        if message.body.as_submit().is_some() {
-            self.require(message.body.required_capability())?;
-        }
         Ok(self.send_bytes(&encode_line(message)?)?)
     }
 
@@ -501,7 +494,7 @@ mod tests {
         assert!(!is_idempotent(&Body::Submit(Box::new(submit(None)))));
         assert!(is_idempotent(&Body::Submit(Box::new(submit(Some("k"))))));
         assert!(!is_idempotent(&call(0)) && !is_idempotent(&Body::Kick(id())));
-        assert!(is_idempotent(&Body::Cancel(id())) && is_idempotent(&Body::Jobs(Box::<JobsQuery>::default())));
+        assert!(is_idempotent(&Body::cancel(id())) && is_idempotent(&Body::Jobs(Box::<JobsQuery>::default())));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
-use mutirao_batch::fields::{parse_batch, parse_checkpoint, parse_memory, parse_name};
+use mutirao_batch::fields::{parse_checkpoint, parse_memory, parse_name};
 use mutirao_cli_support::option_types::{DurationArg, JobTimeout, whole_number};
 use mutirao_wire::option_table::{JOB_OPTIONS, JobOption, OptionKind};
 use mutirao_wire::{InvalidInput, JobOptions, Json, MAX_JOB_TIME, RetryOptions, ServiceName, Submit, SubmitWith};
@@ -65,8 +65,8 @@ impl<const IS_RETRY: bool> Args for TableArgs<IS_RETRY> {
         let first = command.get_arguments().find(|arg| arg.get_id() == "update").map_or(0, Arg::get_display_order);
         let listed = || HELP_ORDER.split(' ');
         let others = JOB_OPTIONS.iter().map(|option| option.flag).filter(|flag| listed().all(|id| id != *flag));
-        // These commands declare the old spelling `--timeout`, which `old_spellings` then renames.
-        let command = command.args(JOB_OPTIONS.iter().map(argument)).mut_arg("job-timeout", |arg| arg.long("timeout"));
+        // `--timeout` is GNU parallel's name.
+        let command = command.args(JOB_OPTIONS.iter().map(argument)).mut_arg("job-timeout", |arg| arg.alias("timeout"));
         // `mut_arg` also moves the option to the end of the list, which is the order of the reference page.
         let places = listed().chain(others).zip(first..);
         places.fold(command, |command, (id, place)| command.mut_arg(id, |arg| arg.display_order(place)))
@@ -90,7 +90,7 @@ fn argument(option: &JobOption) -> Arg {
         }),
         OptionKind::Size(_) => arg.value_parser(parse_memory),
         OptionKind::Name(_) => arg.value_parser(parse_name),
-        OptionKind::Batch(_) => arg.value_parser(parse_batch),
+        OptionKind::Batch(_) => arg.value_parser(parse_name),
         OptionKind::List(..) => arg.action(ArgAction::Append).value_delimiter(','),
         OptionKind::Paths(_) => arg.action(ArgAction::Append).value_parser(parse_path_template),
         OptionKind::Dependency => arg.action(ArgAction::Append).value_parser(parse_dependency).group("predecessors"),
@@ -133,15 +133,14 @@ fn parse_dependency(text: &str) -> Result<ServiceName, InvalidInput> {
 mod tests {
     use std::collections::BTreeMap;
 
-    use mutirao_wire::Capability;
     use mutirao_wire::option_table::IdentityPart;
 
     use super::*;
 
     const PYTHON_HEADER: &str = r#""""The job options that `Executor` has a keyword for. Do not edit: this is generated from `option_table.rs`.
 
-`SWITCHES` and `WITH_VALUE` map their flags to their keywords. `CAPABILITIES` maps a flag of HELLO to the keys that
-require it, with their keywords. `APPENDED` has the keys that enter a call's identity if they are given.
+`SWITCHES` and `WITH_VALUE` map their flags to their keywords. `APPENDED` has the keys that enter a call's identity if
+they are given.
 """
 
 # ruff: noqa: E501
@@ -152,20 +151,15 @@ require it, with their keywords. `APPENDED` has the keys that enter a call's ide
     fn the_python_module_is_current_like_the_commands_page() {
         let mut switches = BTreeMap::new();
         let mut with_value = BTreeMap::new();
-        let mut capabilities = BTreeMap::<_, BTreeMap<_, _>>::new();
         let mut appended = Vec::<&str>::new();
-        for JobOption { key, flag, keyword, kind, capability, identity, .. } in JOB_OPTIONS {
+        for JobOption { key, flag, keyword, kind, identity, .. } in JOB_OPTIONS {
             let Some(keyword) = keyword else { continue };
             let keywords = if matches!(kind, OptionKind::Switch(_)) { &mut switches } else { &mut with_value };
             keywords.insert(flag, keyword);
-            // The bridge connects to no master that lacks the earliest flag.
-            if let Some((capability, _)) = capability.filter(|(capability, _)| *capability > Capability::Resources) {
-                capabilities.entry(capability.flag_and_options().0).or_default().insert(key, keyword);
-            }
             appended.extend((*identity == IdentityPart::Appended).then_some(*key));
         }
         let module = format!(
-            "{PYTHON_HEADER}SWITCHES = {switches:?}\nWITH_VALUE = {with_value:?}\nCAPABILITIES = {capabilities:?}\n\
+            "{PYTHON_HEADER}SWITCHES = {switches:?}\nWITH_VALUE = {with_value:?}\n\
              APPENDED: list[str] = {appended:?}\n"
         );
         crate::cli::commands_page::compare("python/mutirao/_cluster/_options.py", &module);

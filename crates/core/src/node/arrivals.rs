@@ -330,8 +330,9 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
+    use crate::Input;
     use mutirao_loans::whole::{LoanConfig, LoanCounts};
-    use mutirao_state_machine::{Config, Identity, Input, Output, PeerHint, QueueConfig};
+    use mutirao_state_machine::{Config, Identity, Output, PeerHint, QueueConfig};
     use mutirao_wire::{
         Durability, HeartbeatAnswer, LoanAnswer, LoanForm, LoanRequest, LoanState, Message, MoveKind, NativeWorker,
         Registration, Release, RequestId, ServiceName, ServiceOffer,
@@ -386,7 +387,7 @@ mod tests {
             fixture.handle(Input::Tick);
             let (link, _) = fixture.opened.remove(0);
             fixture.link(link.0, "10.0.0.2:9102");
-            let answer = HeartbeatAnswer { server_id: id("SERVER_2"), presence: None };
+            let answer = HeartbeatAnswer { server_id: id("SERVER_2"), presence: None, details: None };
             fixture.receive(link.0, None, Body::HeartbeatAnswer(answer));
             fixture.take();
             fixture
