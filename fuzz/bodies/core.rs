@@ -8,8 +8,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao_core::Node;
-use mutirao_state_machine::{Command, Config, Identity, Input, LinkId, LoadSample, LogTicket, Output};
+use mutirao_core::{Core, Input, Startup};
+use mutirao_state_machine::{Command, Config, Identity, LinkId, LoadSample, LogTicket, Output};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, GroupPresence, Heartbeat, HeartbeatAnswer, LoadReport, Message, NodesQuery, Permille,
@@ -66,7 +66,9 @@ fn body(program: &mut FuzzProgram<'_>) -> Body {
     let m = program.byte();
     match program.byte() % 12 {
         0 | 1 => Body::Heartbeat(Heartbeat { sender: Some(server_id(n)), presence: presence(n, m), listens: None }),
-        2..=4 => Body::HeartbeatAnswer(HeartbeatAnswer { server_id: server_id(n), presence: presence(n, m) }),
+        2..=4 => {
+            Body::HeartbeatAnswer(HeartbeatAnswer { server_id: server_id(n), presence: presence(n, m), details: None })
+        }
         5 => Body::Hello,
         6 => Body::Nodes(Box::new(NodesQuery {
             server_id: m.is_multiple_of(2).then(|| server_id(n)),
@@ -88,8 +90,9 @@ fn play(bytes: &[u8]) -> Vec<Output> {
     let config = Config { peers, ..Config::default() };
     let mut now = Time::ZERO;
     let seed = u64::from(program.byte());
-    let mut node = Node::new(config, identity, seed, now).expect("lawful settings");
-    group::InitialGroup::of(first).apply(&mut node, seed, now);
+    let mut startup = Startup::new(config, identity, 1, seed).expect("lawful settings");
+    group::InitialGroup::of(first).apply(&mut startup, seed);
+    let mut node = Core::start(startup, Duration::ZERO, now).expect("a sound group");
     // Group writes that are not durable yet, oldest first.
     let mut unwritten = VecDeque::new();
     let mut proofs = group::FuzzProofs::default();
@@ -119,8 +122,12 @@ fn play(bytes: &[u8]) -> Vec<Output> {
                 None => Input::Tick,
             },
             5 => match connecting.pop_front() {
-                Some(link) => Input::LinkRefused { link, reason: "refused".to_owned() },
-                None => Input::LinkRefused { link: program.link(&opened), reason: "never asked".to_owned() },
+                Some(link) => Input::LinkRefused { link, reason: "refused".to_owned(), is_port_closed: false },
+                None => Input::LinkRefused {
+                    link: program.link(&opened),
+                    reason: "never asked".to_owned(),
+                    is_port_closed: false,
+                },
             },
             6 => {
                 // Link ids are never reused.
@@ -190,13 +197,14 @@ fn play(bytes: &[u8]) -> Vec<Output> {
                 Input::Message { link: program.link(&opened), message: Message { id, body: body(&mut program) } }
             }
         };
-        let ticked = input == Input::Tick;
+        let ticked = matches!(input, Input::Tick);
         // A tick that changes the group makes another poll due immediately, so allow a few more ticks.
         for (nth, input) in std::iter::once(input).chain(std::iter::repeat_n(Input::Tick, 7)).enumerate() {
             if nth > 0 && !(ticked && node.deadline().is_some_and(|due| due <= now)) {
                 break;
             }
             node.handle(input, now);
+            node.handle(Input::Settle, now);
             while let Some(output) = node.poll_output() {
                 match &output {
                     Output::Open { link, .. } => connecting.push_back(*link),
@@ -213,11 +221,10 @@ fn play(bytes: &[u8]) -> Vec<Output> {
                 assert!(trace.len() < 1_000_000, "one program never makes that much");
             }
         }
-        node.check_invariants();
         if ticked {
             assert!(node.deadline().is_none_or(|due| due > now), "a few ticks leave nothing due");
         }
-        let registry = node.registry(now);
+        let registry = node.view().registry_rows(now);
         assert!(registry.is_sorted_by(|a, b| a.key < b.key), "each key stands once, in order");
         opened.truncate(64);
     }

@@ -176,7 +176,7 @@ impl<'a> EachJobSource<'a> {
             // Cancel the newest jobs first. Otherwise each freed slot would start a job that is about to be cancelled.
             jobs.reverse();
         }
-        let change = if when == HaltMode::Now { Body::Cancel } else { Body::Bury };
+        let change = if when == HaltMode::Now { Body::cancel } else { Body::Bury };
         let request = &self.template.args.request;
         eprint!("{}", change_many(&request.to, jobs, change).into_output("withdrawn", request.style()).err);
     }
@@ -301,7 +301,7 @@ impl JobSource for EachJobSource<'_> {
     }
 
     fn on_removed(&mut self, jobs: &[JobId]) {
-        let Some(dir) = &self.template.args.results else { return };
+        let Some(dir) = &self.template.args.output_dir else { return };
         for job in jobs {
             // Ignore errors here. A folder that could not be removed is reported later, with the results.
             let _: io::Result<()> = self.template.paths.saved.remove_folder(&folder_of(dir, job));

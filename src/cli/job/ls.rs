@@ -38,10 +38,6 @@ pub(crate) struct JobsArgs {
     #[command(flatten)]
     node: NodeArgs,
 
-    /// Also list the jobs, in the order in which they were accepted
-    #[arg(long)]
-    list: bool,
-
     /// List only jobs with these statuses; separate waiting, running, succeeded, failed or cancelled with commas
     #[arg(long, alias = "state", value_name = "STATUS", value_parser = parse_status)]
     status: Option<BTreeSet<JobStatus>>,
@@ -120,8 +116,8 @@ impl JobsArgs {
 pub(crate) fn run(args: &JobsArgs) -> u8 {
     let to = args.node.to();
     let style = OutputStyle::for_stdout(args.json);
-    if args.summary || (!args.list && args.status.is_none() && args.query() == RecordsQuery::default()) {
-        return args.scope.sections(&to, style, |connection| overview(connection, style, args.scope)).print();
+    if args.summary {
+        return args.scope.sections(&to, style, |connection| overview(connection, style)).print();
     }
     if style.terminal && !style.json && args.selects(JobStatus::Nok) && !args.selects(JobStatus::Buried) {
         eprintln!("note: `nok` omits some failures, such as timeouts; `--status failed` lists all failed jobs");
@@ -145,14 +141,12 @@ enum JobListError {
 
 fn list(args: &JobsArgs, to: &ToArgs, style: OutputStyle, out: &mut dyn Write) -> Result<(), JobListError> {
     let mut connection = if args.scope.local { to.open() } else { to.join()? };
-    if !args.scope.as_before {
-        check_names(args, to)?;
-    }
+    check_names(args, to)?;
     match connection.masters().has_multiple() && !args.scope.local {
         true => show_all(args, &connection, style, out)?,
         false => show(args, &mut connection, style, out)?,
     }
-    if args.scope.as_before { Ok(()) } else { show_guests(args, &mut connection, style, out) }
+    show_guests(args, &mut connection, style, out)
 }
 
 /// Lists the guest jobs from neighbours, if any. With `--json`, they form an extra page with an empty `JOBS` list.
@@ -214,7 +208,7 @@ fn show_all(
         // Drop standby replicas. All masters have answered, so a replica is still in the list only if the original job
         // did not match the filter.
         for part in &mut all.found {
-            part.answer.retain(|job| !is_standby(&job.cause_codes()));
+            part.answer.retain(|job| !is_standby(&job.codes));
         }
     }
     let parts = all.report_unreachable();
@@ -292,13 +286,9 @@ fn merge_json(counts: &str, records: &str, more: bool) -> Option<String> {
 }
 
 /// The number of jobs by status, and the queues if any are in use.
-fn overview(
-    connection: &mut dyn RequestChannel,
-    style: OutputStyle,
-    scope: MasterScopeArgs,
-) -> Result<WithLines<String>, AskError> {
+fn overview(connection: &mut dyn RequestChannel, style: OutputStyle) -> Result<WithLines<String>, AskError> {
     let (lines, answer) = question(connection, Body::Jobs(Box::default()), Duration::ZERO)?;
-    let mut text = summary(&answer, if scope.as_before { "kick" } else { "job retry" }, style);
+    let mut text = summary(&answer, style);
     if style.json {
         return Ok((lines, text));
     }
@@ -310,9 +300,9 @@ fn overview(
     Ok((lines, text))
 }
 
-/// Formats the number of jobs by status. `retry` is the subcommand to suggest for retrying jobs.
-fn summary(answer: &JobsAnswer, retry: &str, style: OutputStyle) -> String {
-    let advice = format!("   {PROGRAM} {retry} --all queues them again");
+/// Formats the number of jobs by status.
+fn summary(answer: &JobsAnswer, style: OutputStyle) -> String {
+    let advice = format!("   {PROGRAM} job retry --all queues them again");
     let JobCounts { delayed, queued, running, ok, nok, cancelled, buried } = answer.counts;
     let open = delayed + queued + running;
     let oldest = answer.oldest.map(|age| format!("   oldest {}", age_text(age))).unwrap_or_default();
@@ -398,10 +388,7 @@ fn cells(record: &JobRecord, master: &str, style: OutputStyle) -> JobRow {
         master.to_owned(),
         record.traffic.describe().unwrap_or_default(),
         quote(&command_text(record), 200),
-        match &job.reason {
-            Some(reason) if style.terminal => record.sent_codes.reword(reason),
-            reason => reason.clone().unwrap_or_default(),
-        },
+        job.reason.clone().unwrap_or_default(),
     ]
 }
 
@@ -493,7 +480,7 @@ pub(crate) mod tests {
         let counts = Body::JobsAnswer(Box::new(JobsAnswer { jobs: None, ..answer(&[], JobStatus::Ok, false) }));
         let queues = decode(br#"{"TASK":"QUEUES","RESPONSE":"OK","QUEUES":[],"MORE":false}"#).unwrap().body;
         let mut script = ScriptedNode::new("a:1", [counts, queues].map(ScriptStep::Answer));
-        let (_, out) = overview(&mut script, PLAIN, MasterScopeArgs::default()).unwrap();
+        let (_, out) = overview(&mut script, PLAIN).unwrap();
         assert_eq!(script.requests()[0], Body::Jobs(Box::default()));
         let lines: Vec<String> =
             out.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
@@ -554,9 +541,9 @@ pub(crate) mod tests {
     #[test]
     fn paging_stops_if_a_node_announces_more_but_does_not_advance() {
         let circle = (0..9).map(|_| reply(records(&["a-1-1"], JobStatus::Ok, true)));
-        let (_, asked) = run(&["--list"], circle);
+        let (_, asked) = run(&["--local"], circle);
         assert_eq!(asked.len(), 2);
-        let (_, asked) = run(&["--list"], [reply(records(&[], JobStatus::Ok, true))]);
+        let (_, asked) = run(&["--local"], [reply(records(&[], JobStatus::Ok, true))]);
         assert_eq!(asked.len(), 1);
     }
 

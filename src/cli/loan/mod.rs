@@ -9,15 +9,14 @@ use std::io::{self, Write};
 use std::thread;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use comfy_table::Color;
 use mutirao_cli_support::{CliResult, credentials};
 use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::connection::Connection;
 use mutirao_client::event_stream::{EventStream, StreamEvent};
 use mutirao_client::question::{WithLines, list_workers, question};
-use mutirao_wire::facts::Facts;
-use mutirao_wire::message_text::for_display::without_counts;
+use mutirao_wire::log_text::without_counts;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
@@ -37,19 +36,15 @@ pub(crate) struct LoansArgs {
     node: NodeArgs,
 
     /// Keep printing loan and worker events until Ctrl-C
-    #[arg(long)]
+    #[arg(short, long)]
     follow: bool,
 
     /// Show the slot time each master lent and borrowed; totals persist across restarts
     #[arg(long, conflicts_with = "follow")]
     totals: bool,
 
-    /// Output format
-    #[arg(long, value_enum, value_name = "FORM", default_value = "text")]
-    output: LoanOutputFormat,
-
     /// Print JSON
-    #[arg(long, conflicts_with = "output")]
+    #[arg(long)]
     json: bool,
 
     #[command(flatten)]
@@ -72,8 +67,8 @@ With --json, answers are printed with the key MASTER, one line for each page.
 Events are printed as lines with the counts local, lent and borrowed, which are
 null if the master does not answer.";
 
-/// `--output` of `node loan ls`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+/// How `--follow` prints events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LoanOutputFormat {
     /// For people
     Text,
@@ -92,7 +87,7 @@ struct LoanWorkerCounts {
 /// Requests the loans and prints them.
 pub(crate) fn run(args: &LoansArgs) -> CliResult {
     let to = args.node.to();
-    let style = OutputStyle::for_stdout(args.json || args.output == LoanOutputFormat::Json);
+    let style = OutputStyle::for_stdout(args.json);
     if args.follow {
         return follow_all(&to, args.scope, if style.json { LoanOutputFormat::Json } else { LoanOutputFormat::Text });
     }
@@ -109,11 +104,9 @@ pub(crate) fn run(args: &LoansArgs) -> CliResult {
 /// The text below the loan table: neighbours' jobs, and the workers that are not lent, each with the reason.
 fn footer(connection: &mut dyn RequestChannel, style: OutputStyle) -> String {
     let guests = guests::list(connection, false);
-    let (lines, workers) = list_workers(connection).unwrap_or_default();
-    let facts = Facts::from_lines(&lines);
-    let not_lent = workers
-        .iter()
-        .filter_map(|it| Some(format!("{} is not lent: {}", it.name, Facts::of_worker(it, &facts).not_lent?)));
+    let (_, workers) = list_workers(connection).unwrap_or_default();
+    let not_lent =
+        workers.iter().filter_map(|it| Some(format!("{} is not lent: {}", it.name, it.facts.not_lent.as_ref()?)));
     let table = (!guests.is_empty()).then(|| format!("\n\n{}", guests::table(&guests, style)));
     not_lent.map(|line| format!("\n{}", one_line(&line))).chain(table).collect()
 }
@@ -326,6 +319,7 @@ mod tests {
             age: Duration::from_millis(1200),
             done: 11,
             reason: "it works\nhere".to_owned(),
+            facts: Box::default(),
         }
     }
 
@@ -344,12 +338,9 @@ mod tests {
         let parsed =
             |words: &[&str]| LoansCommandLine::try_parse_from(["loans"].iter().chain(words)).map(|line| line.loans);
         let plain = parsed(&["b:9102"]).unwrap();
-        assert_eq!(
-            (plain.node.to().to.to_string().as_str(), plain.follow, plain.output),
-            ("b:9102", false, LoanOutputFormat::Text)
-        );
-        assert_eq!(parsed(&["--follow", "--output", "json", "b:1"]).unwrap().output, LoanOutputFormat::Json);
-        assert!(parsed(&["--output", "xml"]).is_err() && parsed(&["lab"]).is_err());
+        assert_eq!((plain.node.to().to.to_string().as_str(), plain.follow, plain.json), ("b:9102", false, false));
+        assert!(parsed(&["-f", "--json", "b:1"]).is_ok_and(|args| args.follow && args.json));
+        assert!(parsed(&["lab"]).is_err());
     }
 
     #[test]
@@ -392,6 +383,9 @@ mod tests {
             server_id: None,
             address: None,
             detail: detail.to_owned(),
+            job_id: None,
+            loan_id: None,
+            facts: Box::default(),
         };
         let counts = Some(LoanWorkerCounts { local: 3, lent: 0, borrowed: 1 });
         let text = event_line(&event, counts, LoanOutputFormat::Text);

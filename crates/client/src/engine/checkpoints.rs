@@ -34,7 +34,7 @@ impl BatchRun {
         }
         update.warnings.exempt(&id);
         if !earlier.status.is_ended()
-            && let Err(error) = ask_about(&mut holder, &job, &Body::Cancel(job.clone()))
+            && let Err(error) = ask_about(&mut holder, &job, &Body::cancel(job.clone()))
             && !error.is_code(&ErrorCode::WrongState)
         {
             return Err(error.into());
@@ -48,7 +48,6 @@ impl BatchRun {
         update.comparison.retain_unfinished(set.is_none());
         if set.is_some() {
             draft.options.files = set;
-            draft.options.tree = record.options.tree;
             draft.files = None;
             draft.inheritance.clone_from(&self.inheritance);
             return Ok(None);

@@ -13,7 +13,7 @@ use mutirao_wire::{JobId, JobOptions, JobRecord, JobStatus, RetryRequest, Servic
 use super::inputs::{Exclusions, InputFiles, InputNaming, name_of};
 use super::private::PrivacyGuard;
 use super::upload::{FileSetHold, SharedInputs};
-use super::{has_only_plain_files, note, open_link, transfer_error};
+use super::{note, open_link, transfer_error};
 use crate::connection::Connection;
 
 /// Uploads replacement input files and directories, and puts each job's new file set into its retry request. The jobs
@@ -25,12 +25,6 @@ pub fn amend<'a>(
     exclusions: &Exclusions,
     jobs: impl Iterator<Item = (&'a JobRecord, &'a mut RetryRequest)>,
 ) -> io::Result<FileSetHold> {
-    if has_only_plain_files(master) {
-        return Err(io::Error::other(format!(
-            "{} runs an older version, which cannot change the inputs of a job; upgrade that master",
-            master.address()
-        )));
-    }
     let inputs = InputFiles::find(paths, InputNaming::AsTyped, exclusions)?;
     let paths = names_in(&inputs, paths)?;
     let jobs = Vec::from_iter(jobs);
@@ -109,8 +103,8 @@ impl CheckpointInheritance {
         Ok(CheckpointInheritance { parent, paths, _hold: hold })
     }
 
-    /// Creates a set with the inputs and the checkpoint of `job`. `None` if the master is too old, or the job belongs
-    /// to another master or user.
+    /// Creates a set with the inputs and the checkpoint of `job`. `None` if the job belongs to another master or
+    /// user.
     pub(crate) fn set_for_replacement(&self, master: &Connection, job: &JobId) -> io::Result<Option<ServiceName>> {
         let paths = self.paths.clone();
         let amendment = Some(InputAmendment { from: self.parent.clone(), paths, for_replacement: true });

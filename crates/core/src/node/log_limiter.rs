@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LogLevel, Outbox, StateMachine};
-use mutirao_wire::facts::EventDetail;
-use mutirao_wire::message_text::for_display::LOAN_MESSAGE;
+use mutirao_wire::facts::{EventDetail, Facts};
+use mutirao_wire::log_text::LOAN_MESSAGE;
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, RequestId, ServerId};
 
@@ -153,7 +153,10 @@ impl StateMachine for LogLimiter {
             let more = format!("and {suppressed} more like it");
             match category {
                 LogCategory::Lines(label) => self.out.log(level, format!("{label}: {more}")),
-                LogCategory::Refusals(peer) => self.out.event(EventKind::LoanRefused, Some(peer), more),
+                LogCategory::Refusals(peer) => {
+                    let facts = Facts { omitted: Some(suppressed), ..Facts::default() };
+                    self.out.event(EventKind::LoanRefused, Some(peer), facts.with_text(more));
+                }
                 LogCategory::Other => self.out.log(level, format!("{suppressed} more log lines were omitted")),
             }
         }
@@ -201,8 +204,9 @@ impl NodeOutbox {
 mod tests {
     use std::net::SocketAddr;
 
+    use crate::Input;
     use mutirao_loans::whole::LoanConfig;
-    use mutirao_state_machine::{Config, Identity, Input, LinkId, Output};
+    use mutirao_state_machine::{Config, Identity, LinkId, Output};
     use mutirao_wire::decode;
 
     use super::*;

@@ -7,7 +7,6 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
 use mutirao_wire::cause::Cause;
-use mutirao_wire::message_text;
 use mutirao_wire::terminal::InheritedVariables;
 use mutirao_wire::text::printable;
 use serde::{Deserialize, Serialize};
@@ -219,10 +218,6 @@ pub struct LinkAnswer {
     /// Whether to retry the request, because a newer checkpoint may still be uploading.
     #[serde(skip_serializing_if = "is_default")]
     pub wait: bool,
-    /// Whether the outputs are stored by name instead of as objects, and so can only be downloaded from the HTTP route
-    /// `/results`.
-    #[serde(skip_serializing_if = "is_default")]
-    pub plain: bool,
     /// After `INPUT`: whether the job had an input with that file name.
     #[serde(skip_serializing_if = "is_default")]
     pub is_input: bool,
@@ -251,8 +246,7 @@ pub struct LinkAnswer {
     /// With `data`: the size of the whole file in bytes.
     #[serde(skip_serializing_if = "is_default")]
     pub size: u64,
-    /// After `INPUTS`: whether these are exactly the inputs that the job ran with. Earlier releases omit this field and
-    /// send the outputs instead.
+    /// After `INPUTS`: whether these are exactly the inputs that the job ran with.
     #[serde(skip_serializing_if = "is_default")]
     pub is_exact: Option<bool>,
     /// After `ROOTS` with `NEXT`: the paths of the next job's datasets, escaped as in a listing.
@@ -307,7 +301,7 @@ impl LinkAnswer {
         let Some(error) = &self.error else { return Ok(self) };
         let kind = ERRORS.iter().find(|(code, _)| code == error).map_or(ErrorKind::Other, |(_, kind)| *kind);
         let detail = mutirao_wire::quote(self.detail.as_deref().unwrap_or(error), 1000);
-        if message_text::transfer_cause(self.cause.as_deref(), &detail) == Cause::HasPlainInputs {
+        if self.cause.as_deref() == Some(Cause::HasPlainInputs.as_str()) {
             return Err(HasPlainInputs::error());
         }
         Err(io::Error::new(kind, printable(&detail).to_string()))

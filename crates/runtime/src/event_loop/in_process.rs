@@ -4,9 +4,9 @@
 use std::io;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use mutirao_core::CoreView;
+use mutirao_core::{CoreView, Input};
+use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::{Input, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Event, EventKind, Message};
 
@@ -58,8 +58,7 @@ impl InProcessLink {
 pub(crate) struct InProcessSender(Option<Sender<InProcessMessage>>);
 
 impl InProcessSender {
-    pub(crate) fn answer(&self, mut message: Message) {
-        message.body.take_extra();
+    pub(crate) fn answer(&self, message: Message) {
         if let Some(sender) = &self.0 {
             let _ = sender.send(InProcessMessage::Answer(message));
         }

@@ -2,9 +2,10 @@
 
 use std::io;
 
+use mutirao_core::Input;
 use mutirao_http as http;
+use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::{Input, LinkId};
 use mutirao_transport::stream::TransportStream;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Dialect, DialectMemory, HEAD_DEADLINE, Session};
@@ -178,8 +179,11 @@ impl SocketConnection {
         if self.in_core {
             return Some(Input::LinkClosed { link, reason: reason.to_owned() });
         }
-        (link.is_outbound() && self.phase == ConnectionPhase::Open)
-            .then(|| Input::LinkRefused { link, reason: reason.to_owned() })
+        (link.is_outbound() && self.phase == ConnectionPhase::Open).then(|| Input::LinkRefused {
+            link,
+            reason: reason.to_owned(),
+            is_port_closed: false,
+        })
     }
 
     /// Whether the peer has just given its first answer on this link, to a heartbeat that was sent in a guessed

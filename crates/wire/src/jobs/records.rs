@@ -81,7 +81,7 @@ declare! {
         pub past: Option<String> = "PAST" as MessageText<600>,
         /// The cause codes for the job's `REASON`, as the master sent them.
         #[doc(hidden)]
-        pub sent_codes: CauseCodes = "" as Flat,
+        pub codes: CauseCodes = "" as Flat,
         /// The job's current file transfers.
         #[doc(hidden)]
         pub traffic: crate::traffic::TransferProgress = "" as Flat,
@@ -122,9 +122,9 @@ declare! {
         pub remaining: Option<Duration> = "REMAINING_MS",
         /// `HELD`: why jobs of the batch are waiting for their dependencies. Only in the answer for a single `NAME`.
         pub held: Option<String> = "HELD" as MessageText<600>,
-        /// `CAUSE`: the code for `HELD`. Earlier releases leave it out.
+        /// `CAUSE`: the code for `HELD`.
         #[doc(hidden)]
-        pub sent_cause: Option<Cause> = "CAUSE",
+        pub cause: Option<Cause> = "CAUSE",
         /// `COMPLETE`: this master has all jobs of the batch and their outputs, and all have finished.
         pub is_complete: Option<bool> = "COMPLETE",
         /// `OUTDATED`: a direct or indirect dependency has changed since the batch's jobs ran.
