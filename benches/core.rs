@@ -96,6 +96,7 @@ impl CoreBench {
         }
         let offer = ServiceOffer { name: name("bench")?, methods: Vec::new(), idempotent: Vec::new() };
         let native = NativeWorker {
+            protocol: mutirao_wire::Protocol::OWN,
             name: "w".to_owned(),
             slots: 1024,
             services: vec![offer],

@@ -128,7 +128,7 @@ impl ToArgs {
 
     /// The address for a command that talks to one node. If several were given, it is the first reachable one.
     pub(super) fn first_reachable(&self) -> Address {
-        let mut connection = self.masters.connection(PROBE_TIMEOUT, Credentials::default());
+        let mut connection = self.masters.connection(PROBE_TIMEOUT, Credentials::default()).with_any_protocol();
         if self.masters.has_multiple() {
             // If none is reachable, the command itself reports the error for the first.
             let _: Result<(), _> = connection.connect();

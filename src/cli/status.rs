@@ -71,7 +71,7 @@ enum NodeReport {
 
 impl NodeReport {
     fn fetch(address: &Address, wait: Duration) -> CliResult<NodeReport> {
-        let mut client = credentials::connection(address, wait.min(HELLO_TIMEOUT));
+        let mut client = credentials::connection(address, wait.min(HELLO_TIMEOUT)).with_any_protocol();
         let started = Instant::now();
         match client.ask(r#"{"TASK":"HELLO"}"#) {
             Ok(answer) => {
@@ -79,7 +79,7 @@ impl NodeReport {
                 if let Ok(Message { body: Body::HelloAnswer(hello), .. }) = wire::decode(answer.as_bytes()) {
                     // Close this connection first, in case the node serves only one at a time.
                     drop(client);
-                    let mut node = credentials::connection(address, wait);
+                    let mut node = credentials::connection(address, wait).with_any_protocol();
                     return NodeReport::native(&mut node, (vec![answer], *hello), rtt);
                 }
             }

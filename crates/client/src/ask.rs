@@ -103,7 +103,9 @@ impl AskError {
     /// Whether the same request may succeed later. If the connection was lost, it may have been carried out already.
     pub fn retry(&self) -> bool {
         match self {
-            AskError::Connection(ConnectionError::Tls(..) | ConnectionError::Unencrypted(_)) => false,
+            AskError::Connection(
+                ConnectionError::Tls(..) | ConnectionError::Unencrypted(_) | ConnectionError::OtherProtocol(..),
+            ) => false,
             AskError::Connection(_) | AskError::Redirected(_) | AskError::Unsure(..) => true,
             AskError::Refused(_, answer) => answer.retry,
             _ => false,

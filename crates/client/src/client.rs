@@ -190,7 +190,7 @@ impl Client {
     }
 
     fn send_job(&mut self, mut job: Submit, options: &JobOptions) -> Result<JobView, Error> {
-        if self.node.connect().is_ok() {
+        if self.node.connect_for_jobs().is_ok() {
             self.node.refresh_masters();
         }
         if let Some(master) = job

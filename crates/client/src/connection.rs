@@ -18,7 +18,7 @@ use mutirao_transport::account::ListenerAccount;
 use mutirao_transport::blocking::{BlockingStream, MIN_TIMEOUT, is_timeout};
 use mutirao_transport::exposure::ExposedToken;
 use mutirao_wire as wire;
-use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Host};
+use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Host, Protocol};
 use serde::de::IgnoredAny;
 use socket2::{SockRef, TcpKeepalive};
 
@@ -108,7 +108,7 @@ pub enum ConnectionError {
     /// One side rejects the certificate of the other, or the peer does not speak TLS. Trying again does not help.
     #[error("TLS with {0} failed: {1}")]
     Tls(Address, io::Error),
-    /// The node does not accept the token. The request was not sent.
+    /// The node does not accept the token, or this program's protocol number. The request was not sent.
     #[error("{}", refusal(.0, .1))]
     Login(Address, Box<ErrorAnswer>),
     /// The address was not given by the user, and the program there belongs to another account. Nothing was sent.
@@ -122,6 +122,10 @@ pub enum ConnectionError {
     /// [`Client::insecure`](crate::Client::insecure).
     #[error("{}", ExposedToken(.0.clone()))]
     Unencrypted(Address),
+    /// The node speaks the protocol with this number, so either it or this program must be upgraded. The request was
+    /// not sent.
+    #[error("{}", Protocol(*.1).mismatch(&format!("the node at {}", .0), "this client"))]
+    OtherProtocol(Address, u32),
 }
 
 impl From<ExposedToken> for ConnectionError {
@@ -159,6 +163,8 @@ pub struct Connection {
     resets_on_close: bool,
     /// Whether to report long waits on standard error.
     reports_waits: bool,
+    /// Whether the peer may have another protocol number.
+    accepts_any_protocol: bool,
     pub(super) credentials: Credentials,
     masters: KnownMasters,
     /// Whether the next connection attempt may fail over to another known master if `address` is unreachable.
@@ -196,6 +202,7 @@ impl Connection {
             timeout,
             resets_on_close: false,
             reports_waits: false,
+            accepts_any_protocol: false,
             credentials: Credentials::default(),
             link: None,
         }
@@ -217,6 +224,12 @@ impl Connection {
         Connection { credentials, link: None, ..self }
     }
 
+    /// Neither states nor checks a protocol number. This is for requests that work across numbers, such as the four
+    /// tasks and the registry.
+    pub fn with_any_protocol(self) -> Connection {
+        Connection { accepts_any_protocol: true, ..self }
+    }
+
     /// Shares this list of known masters, any of which the connection may then use.
     pub fn with_masters(self, masters: &KnownMasters) -> Connection {
         Connection { masters: masters.clone(), ..self }
@@ -225,7 +238,8 @@ impl Connection {
     /// Creates a second connection to the same peer, with the same credentials and masters. It reports no waits, and
     /// does not connect yet.
     pub fn duplicate(&self) -> Connection {
-        let new = Connection::new(self.address.clone(), self.timeout);
+        let mut new = Connection::new(self.address.clone(), self.timeout);
+        new.accepts_any_protocol = self.accepts_any_protocol;
         new.with_credentials(self.credentials.clone()).with_masters(&self.masters)
     }
 

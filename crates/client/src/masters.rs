@@ -69,6 +69,8 @@ struct MasterEndpoint {
     down_since: Option<Instant>,
     /// Whether the last connection was given up because it would have exposed the token.
     is_exposed: bool,
+    /// Whether the master's last answer to HELLO had another protocol number.
+    has_other_protocol: bool,
 }
 
 impl KnownMastersState {
@@ -110,6 +112,7 @@ impl KnownMastersState {
                 id: entry.server_id,
                 down_since,
                 is_exposed: false,
+                has_other_protocol: false,
             });
         }
     }
@@ -133,6 +136,7 @@ impl KnownMasters {
                     id: None,
                     down_since: None,
                     is_exposed: false,
+                    has_other_protocol: false,
                 });
             }
         }
@@ -209,6 +213,9 @@ impl KnownMasters {
             return false;
         }
         known.is_protected |= hello.secret;
+        if let Some(master) = known.find_mut(address) {
+            master.has_other_protocol = hello.protocol.is_other();
+        }
         if (is_member || known.cluster.is_none())
             && let Some(master) = known.find_mut(address)
         {
@@ -235,6 +242,11 @@ impl KnownMasters {
     pub(crate) fn first_if_all_exposed(&self, addresses: &[Address]) -> Option<Address> {
         let is_exposed = |address| self.state().find_mut(address).is_some_and(|master| master.is_exposed);
         if addresses.iter().all(is_exposed) { addresses.first().cloned() } else { None }
+    }
+
+    /// Whether this master had another protocol number when it was last asked.
+    pub(crate) fn has_other_protocol(&self, address: &Address) -> bool {
+        self.state().find_mut(address).is_some_and(|master| master.has_other_protocol)
     }
 
     /// Whether the last connection to this master has failed.
@@ -287,6 +299,10 @@ impl Connection {
         self.connect()?;
         self.disconnect();
         self.refresh_masters();
+        if self.masters().has_other_protocol(self.address()) {
+            // The handshake reports the numbers.
+            self.connect()?;
+        }
         Ok(self)
     }
 

@@ -18,7 +18,7 @@ use mutirao_wire::expiry::CredentialLifetime;
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::guests::NeighbourView;
 use mutirao_wire::non_voters::{NonVoter, NonVoterCause};
-use mutirao_wire::{Address, ErrorCode, NodeEntry, ServerId, Status};
+use mutirao_wire::{Address, ErrorCode, HelloAnswer, NodeEntry, ServerId, Status, WorkerView};
 use serde::Serialize;
 
 use super::NodeProbe;
@@ -106,6 +106,24 @@ pub(crate) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = DoctorFind
         format!("commands of neighbour {} can read and change every file that the workers' accounts can", view.name);
     let link = if health::is_missed(view) { warning(state, reconnect) } else { ok(state) };
     [link].into_iter().chain(view.is_unsandboxed.then(|| warning(rights, sandbox_advice)))
+}
+
+const UPGRADE_ADVICE: &str = "install the same release on both machines; in a lab, type `mutirao up` on the upgraded \
+     one, or upgrade it from a master with `mutirao invite --ssh HOST`";
+
+/// Reports a node whose protocol number is not this program's.
+pub(crate) fn node_protocol(hello: &HelloAnswer) -> Option<DoctorFinding> {
+    let node = format!("{} {} (version {})", hello.presence.role.as_str(), hello.presence.name, hello.version);
+    hello.protocol.is_other().then(|| problem(hello.protocol.mismatch(&node, "this client"), UPGRADE_ADVICE))
+}
+
+/// Reports a worker whose protocol number is not its master's.
+pub(crate) fn worker_protocol(worker: &WorkerView) -> Option<DoctorFinding> {
+    let detail = format!(
+        "worker {} speaks protocol {}, unlike its master, so it gets no new jobs",
+        worker.name, worker.other_protocol?
+    );
+    Some(problem(detail, UPGRADE_ADVICE))
 }
 
 /// Reports lab members that are absent or run a different version, each with the name of its check. Machines may be

@@ -108,12 +108,13 @@ impl Doctor {
     }
 
     fn connect_with_token(&self) -> Connection {
-        Connection::new(self.target.clone(), self.timeout).with_credentials(credentials::current())
+        Connection::new(self.target.clone(), self.timeout).with_credentials(credentials::current()).with_any_protocol()
     }
 
     fn connect_without_token(&self, at: &Address) -> Connection {
         Connection::new(at.clone(), self.timeout)
             .with_credentials(Credentials { login: None, ..credentials::current() })
+            .with_any_protocol()
     }
 
     /// Checks a node's disk. Reports nothing if the node has no storage or is too old to support the query.
@@ -144,7 +145,10 @@ impl Doctor {
         if let Some(Body::FailingAnswer(answer)) = ask("stats?failing=true") {
             self.report_all(at, "workers", answer.workers.into_iter().map(|it| findings::failing_worker(it.reason)));
         }
-        self.check_gpus(at, peer);
+        if let Some(Body::HelloAnswer(hello)) = ask("hello") {
+            self.report_all(at, "protocol", findings::node_protocol(&hello));
+        }
+        self.check_workers(at, peer);
         if let Some(Body::GuestsAnswer(answer)) = ask("loans?guests=true") {
             let invited = answer.neighbours.iter().filter(|view| view.circle.is_none()).flat_map(findings::neighbour);
             self.report_all(at, "lending", invited.chain(findings::circle_connections(&answer.neighbours)));
@@ -170,12 +174,13 @@ impl Doctor {
         }
     }
 
-    /// Reports the unavailable GPUs on the workers of the master `at`.
-    fn check_gpus(&self, at: &Address, peer: Option<&NodeEntry>) {
+    /// Reports the workers of the master `at` that have another protocol number, or unavailable GPUs.
+    fn check_workers(&self, at: &Address, peer: Option<&NodeEntry>) {
         let mut question = "workers".to_owned();
         while let Some(line) = self.query(peer, &question)
             && let Some(Body::WorkersAnswer(page)) = body(&line)
         {
+            self.report_all(at, "protocol", page.workers.iter().filter_map(findings::worker_protocol));
             for worker in &page.workers {
                 let gpus = GpuOverview::of_worker(worker);
                 let faulty = gpus.iter().filter(|gpu| !gpu.fault.is_empty());

@@ -241,7 +241,7 @@ fn status_of(code: &ErrorCode) -> u16 {
         Forbidden | NotNative | NotAMember => 403,
         UnknownTask | NotFound | NoService => 404,
         LineTooSlow => 408,
-        WrongState | NotAMaster | Held | Over | Claimed => 409,
+        WrongState | NotAMaster | Held | Over | Claimed | OtherProtocol => 409,
         LineTooLong => 413,
         Failed => 422,
         Lost | Other(_) => 502,

@@ -186,6 +186,11 @@ impl RegistryPeer {
         self.probes.implementation == Implementation::Native
     }
 
+    /// The peer's protocol number, if it has answered `HELLO` with another one than this node's.
+    pub fn other_protocol(&self) -> Option<mutirao_wire::Protocol> {
+        self.probes.protocol.is_other().then_some(self.probes.protocol)
+    }
+
     /// Whether the peer may be sent calls and the other requests that native masters serve. A third-party program
     /// qualifies only if it advertises a service.
     pub(crate) fn serves_native_tasks(&self) -> bool {

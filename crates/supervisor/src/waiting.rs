@@ -66,7 +66,8 @@ pub fn running_jobs(home: &LabHome, master: &str, is_selected: &dyn Fn(&str) -> 
         certificates: Some(Certificates::files().authority(home.path("ca.pem")).load()?),
         is_insecure: false,
     };
-    let mut connection = Connection::new(master.parse()?, Duration::from_secs(5)).with_credentials(credentials);
+    let mut connection =
+        Connection::new(master.parse()?, Duration::from_secs(5)).with_credentials(credentials).with_any_protocol();
     if !list_workers(&mut connection)?.1.iter().any(|view| view.running > 0 && is_selected(view.worker.as_str())) {
         return Ok(None);
     }

@@ -160,4 +160,6 @@ codes! {
     Unauthorized = ("UNAUTHORIZED", false),
     /// The token is valid but does not allow this; `DETAIL` says what is missing. The requester needs another token.
     Forbidden = ("FORBIDDEN", false),
+    /// The two programs have different protocol numbers. `DETAIL` says which of them must be upgraded.
+    OtherProtocol = ("OTHER_PROTOCOL", false),
 }

@@ -40,6 +40,7 @@ pub mod log_text;
 mod message;
 mod message_groups;
 mod names;
+mod protocol;
 pub mod stable_text;
 mod workers;
 
@@ -93,6 +94,7 @@ pub use message::*;
 pub use mutirao_primitives::limits::*;
 pub use mutirao_primitives::{InvalidInput, JsonStream, Stream, json_mistake, shell, text, time};
 pub use names::*;
+pub use protocol::{Protocol, encode_client_greeting};
 pub use workers::control::*;
 pub use workers::farm::*;
 pub use workers::loan::*;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::worker_timing::ANSWER_TIMEOUT;
 use mutirao_wire::time::{Backoff, Time};
-use mutirao_wire::{Address, Json};
+use mutirao_wire::{Address, Json, Protocol};
 
 use super::session::SessionStage;
 
@@ -24,6 +24,8 @@ pub(super) struct MasterSession {
     pub(super) connection: SessionLinkState,
     /// Whether the master has accepted this worker.
     pub(super) joined: bool,
+    /// The number in the master's last welcome.
+    pub(super) protocol: Protocol,
     /// Whether the master is expected to close the link, so that this does not count as a failure. Many masters close a
     /// link after handling an election or a registration on it.
     pub(super) close_expected: bool,
@@ -96,6 +98,7 @@ impl MasterSession {
             must_report_election,
             connection: SessionLinkState::Down { due: now },
             joined: false,
+            protocol: Protocol::OWN,
             close_expected: must_report_election,
             request_task_first: false,
             pushed: VecDeque::new(),

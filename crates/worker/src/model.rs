@@ -385,7 +385,16 @@ impl WorkerModelState {
         let failover = Vec::new();
         let open = None;
         let terms = None;
-        let welcome = WorkerWelcome { server_id, name, timeout: TIMEOUT, failover, drop, open, terms };
+        let welcome = WorkerWelcome {
+            protocol: mutirao_wire::Protocol::OWN,
+            server_id,
+            name,
+            timeout: TIMEOUT,
+            failover,
+            drop,
+            open,
+            terms,
+        };
         let sent = self.masters[master].iter().enumerate().filter_map(|(job, state)| match state {
             ModelJobState::Sent(number) => Some(attempt(master, job, *number)),
             _ => None,

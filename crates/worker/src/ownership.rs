@@ -292,7 +292,13 @@ impl WorkerMachine {
 
     /// Whether the worker refuses new jobs, because it is closed, about to exit, draining or about to move.
     pub(super) fn refuses_jobs(&self) -> bool {
-        self.is_closed || self.is_ending() || self.draining.is_some() || self.ownership.moving.is_some()
+        let is_leaving = self.is_ending() || self.draining.is_some() || self.ownership.moving.is_some();
+        self.is_closed || is_leaving || self.has_other_protocol()
+    }
+
+    /// Whether the master has another protocol number. It then gets the results that it waits for, but no slots.
+    pub(super) fn has_other_protocol(&self) -> bool {
+        self.session().is_some_and(|session| session.protocol.is_other())
     }
 
     /// Applies the owner, epoch and lease (`terms`) that the native master `server_id` stated in its answer to a

@@ -29,7 +29,7 @@ use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, MAX_METHODS, MAX_NAME_BYTES, MAX_QUOTE, MAX_SERVICES,
-    Message, NativeWorker, Piggyback, RequestId, ServiceOffer, WorkerAlive, WorkerWelcome, quote,
+    Message, NativeWorker, Piggyback, Protocol, RequestId, ServiceOffer, WorkerAlive, WorkerWelcome, quote,
 };
 
 use super::jobs::{AcceptResult, HeldAttempt};
@@ -320,6 +320,7 @@ impl WorkerMachine {
         }
         let here = self.session().map(|session| &session.address);
         let native = services.map(|services| NativeWorker {
+            protocol: mutirao_wire::Protocol::OWN,
             name: self.name.clone(),
             slots,
             services,
@@ -412,6 +413,7 @@ impl WorkerMachine {
         if let Some(session) = self.session_mut() {
             session.on_alive_answered(now);
         }
+        self.on_master_protocol(welcome.protocol, &name);
         for attempt in &welcome.drop {
             if let Some(run) = self.jobs.drop_attempt(attempt) {
                 self.out.output(Output::StopRun { run });
@@ -444,6 +446,17 @@ impl WorkerMachine {
         }
     }
 
+    /// Records the protocol number of the master `name`. A change opens or closes the slots, so the master must be told.
+    fn on_master_protocol(&mut self, protocol: Protocol, name: &str) {
+        let Some(session) = self.session_mut().filter(|session| session.protocol != protocol) else { return };
+        session.protocol = protocol;
+        session.needs_refresh = true;
+        if protocol.is_other() {
+            let mismatch = protocol.mismatch(&format!("master {name}"), "this worker");
+            self.out.log(LogLevel::Warn, format!("taking no new jobs: {mismatch}"));
+        }
+    }
+
     fn on_job(&mut self, link: LinkId, order: JobOrder, now: Time) {
         let Attempt { job_id, attempt } = order.attempt.clone();
         if self.native_link().is_none() {
@@ -469,7 +482,7 @@ impl WorkerMachine {
         }
         let closed = match (self.draining, &self.ownership.moving) {
             _ if !is_admitted => Some((Cause::NoGuests, NO_GUESTS)),
-            _ if self.is_closed || self.is_ending() => Some((Cause::HandedBack, DRAINING)),
+            _ if self.is_closed || self.is_ending() || self.has_other_protocol() => Some((Cause::HandedBack, DRAINING)),
             (Some(_), _) => Some((Cause::HandedBack, DRAINING)),
             (None, Some(_)) => Some((Cause::HandedBack, MOVING)),
             (None, None) => (is_covered && self.lending_block.is_some()).then_some((Cause::NoGuests, NO_GUESTS)),

@@ -52,6 +52,7 @@ fn welcome(master: &str, drop: Vec<Attempt>) -> Body {
     let server_id = ServerId::new(master).unwrap();
     let name = master.to_owned();
     Body::WorkerWelcome(Box::new(WorkerWelcome {
+        protocol: mutirao_wire::Protocol::OWN,
         server_id,
         name,
         timeout: TIMEOUT,
@@ -857,4 +858,35 @@ fn a_master_with_a_timeout_below_the_interval_gets_alive_often_enough() {
         }
         assert!(harness.now.since(last_alive) < timeout, "silent for {:?}", harness.now.since(last_alive));
     }
+}
+
+#[test]
+fn a_master_with_another_protocol_number_gets_its_results_but_no_slots_until_it_is_upgraded() {
+    let reported_slots = |sent: &[Body]| {
+        sent.iter()
+            .rev()
+            .find_map(|body| if let Body::WorkerAlive(it) = body { Some(it.native.as_ref()?.slots) } else { None })
+    };
+    let (mut harness, link) = WorkerHarness::native();
+    harness.deliver(link, job(attempt_id(1, 1)));
+    let run = harness.started()[0];
+    let reconnect = |harness: &mut WorkerHarness, link, protocol| {
+        harness.close(link);
+        harness.advance(Duration::from_millis(300));
+        let link = harness.open();
+        harness.take();
+        let Body::WorkerWelcome(welcome) = welcome("M1", Vec::new()) else { unreachable!() };
+        harness.deliver(link, Body::WorkerWelcome(Box::new(WorkerWelcome { protocol, ..*welcome })));
+        link
+    };
+    let link = reconnect(&mut harness, link, mutirao_wire::Protocol(1));
+    assert!(harness.logged("upgrade master M1"));
+    assert_eq!(reported_slots(&harness.sent()), Some(0));
+    harness.deliver(link, job(attempt_id(2, 1)));
+    assert!(harness.started().is_empty());
+    harness.finish(run, true);
+    assert!(harness.sent().iter().any(|body| matches!(body, Body::WorkerStatus(status) if status.ok)));
+
+    reconnect(&mut harness, link, mutirao_wire::Protocol::OWN);
+    assert_eq!(reported_slots(&harness.sent()), Some(2));
 }

@@ -69,6 +69,7 @@ mod tests {
 
     fn worker(id: &str, status: WorkerState) -> WorkerView {
         WorkerView {
+            other_protocol: None,
             worker: ServerId::new(id).unwrap(),
             name: "w".to_owned(),
             status,

@@ -435,6 +435,7 @@ mod tests {
 
     fn with_workers(view: ConsoleView, count: u64) -> ConsoleView {
         let worker = |nth: u64| WorkerView {
+            other_protocol: None,
             worker: ServerId::new(format!("77aa{nth:04}-0000-4000-8000-000000000000")).unwrap(),
             name: format!("w{nth}"),
             status: WorkerState::Busy,

@@ -50,7 +50,7 @@ standard input ends, the jobs that the program still waits for are cancelled.";
 /// Runs the bridge until its input ends. Returns the exit code.
 pub(crate) fn run(args: &BridgeArgs) -> CliResult {
     let mut master = args.request.to.open();
-    if let Err(error) = master.connect() {
+    if let Err(error) = master.connect_for_jobs() {
         let is_absent = matches!(error, ConnectionError::NobodyListens(_) | ConnectionError::OtherAccount(_))
             && args.request.to.is_fallback();
         if is_absent && mutirao_supervisor::other_hosts::is_login_node() {

@@ -61,7 +61,9 @@ pub(crate) fn run(args: &SendArgs) -> CliResult {
     let mut out = io::stdout().lock();
     let mut lines = &args.lines[..];
     let to = args.to.or_leading_address(&mut lines, false).map_err(CommandError::usage)?;
-    let client = Connection::new(to.first_reachable(), to.timeout.0).with_credentials(credentials::current());
+    let client = Connection::new(to.first_reachable(), to.timeout.0)
+        .with_credentials(credentials::current())
+        .with_any_protocol();
     let mut session = SendSession { client, style, out: &mut out };
     let outcome = if lines.is_empty() {
         session.lines(BufReader::new(TextDecoder::new(io::stdin())).lines(), args.follow)

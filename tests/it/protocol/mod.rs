@@ -8,5 +8,7 @@ mod four_tasks;
 mod hostile;
 mod json_suite;
 mod netcat;
+#[cfg(unix)]
+mod numbers;
 mod sprints;
 mod transcripts;

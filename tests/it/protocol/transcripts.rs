@@ -209,6 +209,7 @@ fn the_manual_has_the_errors_of_the_code() {
         ErrorCode::NotAMember,
         ErrorCode::Over,
         ErrorCode::Claimed,
+        ErrorCode::OtherProtocol,
     ];
     let manual = page(PAGES[0]);
     for code in codes {

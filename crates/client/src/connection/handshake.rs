@@ -11,7 +11,7 @@ use std::time::Instant;
 use mutirao_auth::{Challenge, ProofSide, join_addresses, marked_nonce, unauthorized, unsigned};
 use mutirao_transport::blocking::BlockingStream;
 use mutirao_wire as wire;
-use mutirao_wire::{Auth, Body, ErrorAnswer, Message, Token};
+use mutirao_wire::{Auth, Body, ErrorAnswer, ErrorCode, Message, Token};
 
 use super::{Connection, ConnectionError};
 use crate::ask::{is_denial, refusal};
@@ -33,6 +33,19 @@ impl Connection {
         }
         let Err(error) = self.open() else { return Ok(()) };
         if self.may_fail_over { self.open_next().map_err(|refusal| refusal.unwrap_or(error)) } else { Err(error) }
+    }
+
+    /// Like [`Connection::connect`], but also makes sure that the master has this program's protocol number. A single
+    /// master without a secret is not greeted, so it is asked by the discovery of the other masters.
+    pub fn connect_for_jobs(&mut self) -> Result<(), ConnectionError> {
+        self.connect()?;
+        if self.credentials.login.is_none() && !self.masters.has_discovered() {
+            self.refresh_masters();
+            if self.masters.has_other_protocol(&self.address) {
+                return self.open();
+            }
+        }
+        Ok(())
     }
 
     /// Connects to the next reachable master. If there is none, returns false and keeps the current address.
@@ -84,7 +97,7 @@ impl Connection {
         let outcome = self.handshake(Some(token.clone()));
         let answer = match &outcome {
             Ok(()) => Ok(()),
-            Err(ConnectionError::Login(_, error)) => Err(error.detail.as_str()),
+            Err(ConnectionError::Login(_, error)) if is_denial(&error.code) => Err(error.detail.as_str()),
             Err(ConnectionError::Connect(_, error)) if error.get_ref().is_some_and(|why| why.is::<OtherSecret>()) => {
                 Err(OTHER_SECRET)
             }
@@ -113,11 +126,18 @@ impl Connection {
             }
         }
         // With several masters, greet the node even without a token, to detect an unresponsive one before a job is
-        // sent to it.
-        let must_ask = has_proved || are_several;
-        let Some(greeting) = token.map(Body::Login).or(must_ask.then_some(Body::Hello)) else { return Ok(()) };
-        let is_known = match self.exchange(greeting)? {
-            Some(Body::HelloAnswer(hello)) => self.masters.on_hello(&self.address, &hello),
+        // sent to it. Also greet a master that had another protocol number, which it may still have.
+        if token.is_none() && !has_proved && !are_several && !self.masters.has_other_protocol(&self.address) {
+            return Ok(());
+        }
+        let is_known = match self.greet(token)? {
+            Some(Body::HelloAnswer(hello)) => {
+                let is_known = self.masters.on_hello(&self.address, &hello);
+                if is_known && hello.protocol.is_other() && !self.accepts_any_protocol {
+                    return Err(ConnectionError::OtherProtocol(self.address.clone(), hello.protocol.0));
+                }
+                is_known
+            }
             // The peer may be a third-party program that does not understand the greeting but can serve the request.
             // Accept it unless the client is choosing among several masters.
             _ => !are_several,
@@ -151,11 +171,25 @@ impl Connection {
         }
     }
 
+    /// Sends HELLO, with the token if there is one. Returns the answer like [`Connection::exchange`].
+    fn greet(&mut self, token: Option<Token>) -> Result<Option<Body>, ConnectionError> {
+        if self.accepts_any_protocol {
+            return self.exchange(token.map_or(Body::Hello, Body::Login));
+        }
+        let mut line = Vec::new();
+        wire::encode_client_greeting(token.as_ref(), &mut line);
+        self.exchange_line(&line)
+    }
+
     /// Sends a handshake message. Returns the answer, or `None` if it cannot be decoded.
     fn exchange(&mut self, body: Body) -> Result<Option<Body>, ConnectionError> {
         let mut line = Vec::new();
         wire::encode(&Message::plain(body), &mut line);
-        self.write(&line)?;
+        self.exchange_line(&line)
+    }
+
+    fn exchange_line(&mut self, line: &[u8]) -> Result<Option<Body>, ConnectionError> {
+        self.write(line)?;
         let answer = self.answer(Some(Instant::now() + self.socket_timeout()))?;
         if let Some(link) = &mut self.link {
             link.answers = 0;
@@ -163,6 +197,9 @@ impl Connection {
         let address = self.address.clone();
         match wire::decode(answer.as_bytes()).ok().map(|message| message.body) {
             Some(Body::Error(error)) if is_denial(&error.code) => Err(ConnectionError::Login(address, error)),
+            Some(Body::Error(error)) if error.code == ErrorCode::OtherProtocol => {
+                Err(ConnectionError::Login(address, error))
+            }
             Some(Body::Error(error)) if error.retry => {
                 Err(ConnectionError::Connect(address.clone(), io::Error::other(refusal(&address, &error))))
             }
@@ -190,6 +227,26 @@ mod tests {
     use crate::credentials::{Credentials, TokenSource};
     use crate::masters::KnownMasters;
     use crate::scripted::peer;
+
+    #[test]
+    fn a_master_with_another_protocol_number_gets_no_request_unless_any_number_will_do() {
+        let address = peer(|stream| {
+            let hello = serde_json::json!({
+                "TASK": "HELLO", "RESPONSE": "OK", "SERVER_ID": "a", "NAME": "a", "ADDRESS": "127.0.0.1:1",
+                "ROLE": "master", "GROUP": "default", "VERSION": "9.0.0", "PROTOCOL": 9, "DIALECTS": ["native"],
+                "LINE_BYTES": 65536, "SECRET": false, "UPTIME_MS": 1, "HEARTBEATS": 0, "INTERVAL_MS": 1, "TIMEOUT_MS": 3,
+            });
+            let mut writer = stream.get_ref().try_clone().unwrap();
+            stream.lines().map_while(Result::ok).for_each(|_| writeln!(writer, "{hello}").unwrap());
+        });
+        let login = Some(TokenSource::Fixed(Token::new("head.claims.signature")));
+        let mut connection = Connection::new(address, Duration::from_secs(20))
+            .with_credentials(Credentials { login, ..Credentials::default() });
+        let error = connection.connect().unwrap_err();
+        assert!(matches!(error, ConnectionError::OtherProtocol(_, 9)), "{error}");
+        assert!(error.to_string().ends_with("upgrade this client"), "{error}");
+        connection.with_any_protocol().connect().unwrap();
+    }
 
     #[test]
     fn one_of_several_addresses_gets_no_token_without_a_proof_of_its_secret() {

@@ -42,7 +42,8 @@ impl GroupHandler<'_> {
                     self.loans.iter().flat_map(|loans| loans.borrowed_workers()).find(|(id, _)| **id == report.worker);
                 let is_from_other_group =
                     loan.zip(self.group.as_ref()).is_some_and(|((_, owner), group)| !group.has_member(owner));
-                report.drained = is_from_other_group || self.farm.is_drained(&report.worker);
+                let has_other_protocol = self.farm.get(&report.worker).is_some_and(|it| it.other_protocol().is_some());
+                report.drained = is_from_other_group || has_other_protocol || self.farm.is_drained(&report.worker);
                 // Set `open`, which means that anyone can reach the group. Without authentication, whoever can reach a
                 // member could join the group and become its leader.
                 report.open |=

@@ -451,7 +451,15 @@ mod tests {
             let services = vec![ServiceOffer { name, methods: Vec::new(), idempotent: Vec::new() }];
             let name = worker.to_owned();
             let jobs = Vec::new();
-            let native = NativeWorker { name, slots: 1, services, epoch: None, loan_id: None, jobs };
+            let native = NativeWorker {
+                protocol: mutirao_wire::Protocol::OWN,
+                name,
+                slots: 1,
+                services,
+                epoch: None,
+                loan_id: None,
+                jobs,
+            };
             let native = Some(Box::new(native));
             let alive = WorkerAlive { worker: id(worker), owner: None, listens: None, native };
             self.receive(link, None, Body::WorkerAlive(Box::new(alive)));

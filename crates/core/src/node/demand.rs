@@ -206,6 +206,7 @@ mod tests {
             idempotent: Vec::new(),
         };
         let native = NativeWorker {
+            protocol: mutirao_wire::Protocol::OWN,
             name: "w".to_owned(),
             slots: 1,
             services: services.iter().map(offer).collect(),

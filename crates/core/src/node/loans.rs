@@ -333,6 +333,7 @@ mod tests {
         }];
         let epoch = loan.map(|_| Epoch { generation: 0, counter: 7 });
         let native = NativeWorker {
+            protocol: mutirao_wire::Protocol::OWN,
             name: worker.to_owned(),
             slots: 1,
             services,

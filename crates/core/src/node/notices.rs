@@ -65,6 +65,9 @@ impl Node {
                 self.replication().step_replication(now);
             }
             ReplicationNotice::SendRequest { to, request } => {
+                if self.replication().refuse_if_other_protocol(&request.to, now) {
+                    return;
+                }
                 let purpose = RequestPurpose::Replication(request.to.clone());
                 self.requests.send_idempotent(to, Body::Copy(request), purpose, now);
             }

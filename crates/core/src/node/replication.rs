@@ -15,7 +15,8 @@ impl ReplicationHandler<'_> {
         let own = self.directory().own_address();
         let own_id = &self.own.identity.server_id;
         let masters = self.registry.masters().into_iter().filter(|it| it.presence.group == self.own.config.group);
-        let masters = masters.filter(|it| !self.outbox.links.is_other_account(it.link));
+        // Only the answer to HELLO shows that a master has this one's protocol number.
+        let masters = masters.filter(|it| it.is_native && !self.outbox.links.is_other_account(it.link));
         let mut found: Vec<_> = masters.map(|it| (it.presence.server_id.clone(), it.address.clone())).collect();
         // Prefer masters that are not drained, then those on another machine and therefore another disk. Taking the
         // next id after our own spreads the replicas over all masters.
@@ -64,6 +65,9 @@ impl ReplicationHandler<'_> {
     }
 
     pub(super) fn on_copy_request(&mut self, reply: Reply, mut request: CopyRequest, now: Time) {
+        if request.protocol.is_other() {
+            return self.outbox.reply_error(&reply, request.protocol.refusal("COPY", "this master"));
+        }
         if !self.queue.is_durable() {
             let error = ErrorAnswer::new("COPY", ErrorCode::WrongState, "it keeps its jobs in memory only");
             return self.outbox.reply_error(&reply, error);
@@ -76,6 +80,15 @@ impl ReplicationHandler<'_> {
             replicator.on_request(reply, request, self.queue, now);
         }
         self.assignments.may_assign = true;
+    }
+
+    /// Fails the pending `COPY` to a partner that has another protocol number, and returns whether it has. Such a
+    /// partner holds replicas from before this master was upgraded, and might not refuse changes to them by itself.
+    pub(super) fn refuse_if_other_protocol(&mut self, partner: &ServerId, now: Time) -> bool {
+        let Some(protocol) = self.registry.other_protocol_of(partner) else { return false };
+        let error = ErrorAnswer::new("COPY", ErrorCode::OtherProtocol, protocol.mismatch("that master", "this master"));
+        self.on_copy_answer(partner, Some(Body::Error(Box::new(error))), now);
+        true
     }
 
     pub(super) fn on_copy_answer(&mut self, partner: &ServerId, answer: Option<Body>, now: Time) {

@@ -88,6 +88,8 @@ impl Node {
             Body::ElectQuestion => self.group_handler().on_elect(link, id, now),
             Body::Exercise(query) if query.exercise => self.group_handler().answer_exercise(link, id),
             Body::Exercise(_) => self.group_handler().on_group_message(link, id, Body::MembersQuestion, now),
+            // This member's challenge may have left before the peer's protocol number was known.
+            Body::Proof(_) if self.registry.row_on(link).is_some_and(|row| row.other_protocol().is_some()) => {}
             Body::Elect(_)
             | Body::ElectVote(_)
             | Body::Agree(_)

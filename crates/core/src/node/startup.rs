@@ -289,6 +289,7 @@ impl Node {
         let thresholds = |load: &LoadConfig| (load.capacity, load.release, load.hold);
         settings.sets_threshold |= thresholds(&config.load) != thresholds(&default);
         let own = SlotHello {
+            protocol: mutirao_wire::Protocol::OWN,
             server_id: self.own.identity.server_id.clone(),
             name: self.own.identity.name.clone(),
             side: LoanSide::Borrower,

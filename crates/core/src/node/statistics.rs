@@ -123,6 +123,7 @@ impl StatusReporter<'_> {
 
     pub(super) fn hello(&self, link: LinkId, now: Time) -> HelloAnswer {
         HelloAnswer {
+            protocol: mutirao_wire::Protocol::OWN,
             presence: self.description().presence(link),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             dialects: Dialect::ALL.iter().map(|it| it.as_str()).chain(["2026-2"]).map(str::to_owned).collect(),

@@ -7,7 +7,9 @@ use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::masters::Implementation;
 use mutirao_state_machine::requests::{REQUEST_TIMEOUT, RequestOutcome, RequestPolicy};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Body, ErrorCode, GroupPresence, Heartbeat, LoadReport, Message, Presence, RequestId};
+use mutirao_wire::{
+    Address, Body, ErrorCode, GroupPresence, Heartbeat, LoadReport, Message, Presence, Protocol, RequestId,
+};
 
 use super::subjects::Peers;
 
@@ -65,7 +67,8 @@ impl Peers<'_> {
             Body::Error(error) if is_ours(&error.task) => Implementation::ThirdParty,
             _ => return false,
         };
-        self.registry.on_hello_answer(link, implementation)
+        let protocol = if let Body::HelloAnswer(hello) = body { hello.protocol } else { Protocol::OWN };
+        self.registry.on_hello_answer(link, implementation, protocol)
     }
 
     pub(super) fn on_load_polled(&mut self, RequestOutcome { request, answer }: RequestOutcome<Address>, now: Time) {

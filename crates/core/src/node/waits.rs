@@ -58,6 +58,7 @@ impl<'a> WaitExplainer<'a> {
             text += &clause;
             codes.help.push(Cause::BehindOwnBatch);
         }
+        text.extend(self.farm.describe_other_protocols(service).map(|clause| format!("; {clause}")));
         Some((codes, text + &self.describe_failing_workers(number)))
     }
 

@@ -51,6 +51,21 @@ impl Farm {
         serving.any(|worker| worker.services.iter().any(|offer| offer.name == *service))
     }
 
+    /// Says why connected workers that offer this service get no jobs, if they have another protocol number.
+    pub fn describe_other_protocols(&self, service: &ServiceName) -> Option<String> {
+        let mut found = self.workers.values().filter_map(|worker| {
+            let protocol = worker.other_protocol()?;
+            let offers = worker.link.is_some() && worker.services.iter().any(|offer| offer.name == *service);
+            offers.then_some((&worker.name, protocol))
+        });
+        let (name, protocol) = found.next()?;
+        let mismatch = protocol.mismatch(&format!("worker {name}"), "this master");
+        Some(match found.count() {
+            0 => mismatch,
+            more => format!("{mismatch} (`mutirao doctor` lists {more} more)"),
+        })
+    }
+
     /// This master's own connected native workers that could be sent to another master, each with whether it has
     /// already been told to move.
     pub fn movable(&self) -> impl Iterator<Item = (&ServerId, bool)> {

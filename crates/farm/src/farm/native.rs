@@ -61,8 +61,10 @@ impl Farm {
             *why = quote(why, 80);
         }
         resources.as_deref_mut().into_iter().for_each(super::gpus::normalise_report);
-        let NativeWorker { name, slots, services, jobs, epoch, loan_id } = reported;
+        let NativeWorker { name, slots, services, jobs, epoch, loan_id, protocol } = reported;
         let slots = resources.as_mut().and_then(|resources| resources.owner_slots.take()).unwrap_or(slots);
+        // A worker with another protocol number drains: it keeps its attempts, and gets nothing new.
+        let slots = if protocol.is_other() { 0 } else { slots };
         let mut known = self.key_of(&id);
         if let Some(key) =
             known.filter(|key| self.workers.get(key).is_some_and(|worker| worker.third_party().is_some()))
@@ -130,6 +132,7 @@ impl Farm {
         let Some(native) = worker.native_mut() else { return };
         let is_repeated = !resumes && native.slots == slots && pause <= self.timeout / 2;
         native.slots = slots;
+        native.protocol = protocol;
         native.uploading.retain(|attempt| jobs.contains(attempt));
         if let Some(time) = resources.as_ref().and_then(|resources| resources.time) {
             native.ends_at = self.now + time.left;
@@ -249,6 +252,7 @@ impl Farm {
             worker.running.remove(attempt);
         }
         let body = Body::WorkerWelcome(Box::new(WorkerWelcome {
+            protocol: mutirao_wire::Protocol::OWN,
             server_id: self.server_id.clone(),
             name: self.name.clone(),
             timeout: self.timeout,
@@ -259,6 +263,7 @@ impl Farm {
         }));
         self.out.answer(welcome.reply, body);
         if let Some(process) = welcome.resumed {
+            self.report_other_protocol(key);
             self.out.notice(FarmNotice::Reconnected { worker: id.clone(), process });
         }
         if let (Some(link), Some(order)) = (link, ordered) {
@@ -277,6 +282,15 @@ impl Farm {
             let reason = format!("worker {id} {why}");
             self.out.notice(FarmNotice::Lost { attempt, worker: id.clone(), reason, loss });
         }
+    }
+
+    /// Warns if a worker has another protocol number. The worker gets the warning as an error, which it logs.
+    fn report_other_protocol(&mut self, key: WorkerKey) {
+        let Some(worker) = self.workers.get(&key) else { return };
+        let (Some(link), Some(protocol)) = (worker.link, worker.other_protocol()) else { return };
+        let text = protocol.mismatch(&format!("worker {}", worker.name), "this master");
+        self.out.log_limited(LogLevel::Warn, "workers with another protocol", text);
+        self.out.send(link, Message::plain(Body::Error(Box::new(protocol.refusal("WORKER", "this worker")))));
     }
 
     /// Tells a worker to stop an attempt or call. A disconnected worker finds out when it reconnects.

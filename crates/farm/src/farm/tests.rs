@@ -65,6 +65,8 @@ struct FarmHarness {
     turn: u64,
     /// The master that native workers report having last worked for.
     last_master: Option<mutirao_wire::RequestId>,
+    /// The protocol number that native workers report.
+    protocol: mutirao_wire::Protocol,
     /// Requests that the farm has neither answered nor dropped yet.
     pending_replies: SortedSet<Reply>,
     /// The attempt finished by the most recent STATUS.
@@ -78,7 +80,16 @@ impl FarmHarness {
             &Config { timeout: TIMEOUT, ..Config::default() },
         );
         let last_master = mutirao_wire::RequestId::new("master");
-        FarmHarness { farm, last_master, now: Time::ZERO, turn: 0, pending_replies: SortedSet::new(), ended: None }
+        let protocol = mutirao_wire::Protocol::OWN;
+        FarmHarness {
+            farm,
+            last_master,
+            protocol,
+            now: Time::ZERO,
+            turn: 0,
+            pending_replies: SortedSet::new(),
+            ended: None,
+        }
     }
 
     fn reply(&mut self, link: u64) -> Reply {
@@ -154,6 +165,7 @@ impl FarmHarness {
         self.pending_replies.insert(reply.clone());
         let services = services.iter().map(|text| offer(text)).collect();
         let reported = NativeWorker {
+            protocol: self.protocol,
             name: format!("{worker}!"),
             slots,
             services,

@@ -20,7 +20,7 @@ use mutirao_wire::needs::WorkerResources;
 use mutirao_wire::text::counted;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
-    Address, Attempt, Epoch, JobId, JobOrder, Needs, ServerId, ServiceOffer, Terms, WorkerMove, WorkerState,
+    Address, Attempt, Epoch, JobId, JobOrder, Needs, Protocol, ServerId, ServiceOffer, Terms, WorkerMove, WorkerState,
     WorkerView, quote,
 };
 
@@ -115,6 +115,7 @@ pub(super) struct NativeState {
     pub(super) ends_at: Time,
     /// How many jobs the worker can run at a time; 0 while it is draining.
     pub(super) slots: u32,
+    pub(super) protocol: Protocol,
     /// The worker's resources other than slots. `None` for an older worker.
     pub(super) resources: Option<Box<WorkerResources>>,
     /// The needs of the worker's large attempts. An entry counts only while its attempt is in [`FarmWorker::running`].
@@ -277,6 +278,11 @@ impl FarmWorker {
     /// Whether the worker has stopped taking new jobs.
     pub(super) fn is_draining(&self) -> bool {
         self.drained || self.is_leaving() || self.native().is_some_and(|native| native.slots == 0)
+    }
+
+    /// The worker's protocol number, if it is not this master's.
+    pub fn other_protocol(&self) -> Option<Protocol> {
+        self.native().map(|native| native.protocol).filter(|protocol| protocol.is_other())
     }
 
     /// The worker's display name, such as `W-B1, borrowed from SERVER_2`.
@@ -490,6 +496,7 @@ impl FarmWorker {
             services: self.services.iter().map(|offer| offer.name.clone()).collect(),
             last_seen: now.since(self.last_seen),
             reason,
+            other_protocol: self.other_protocol().map(|protocol| protocol.0),
             resources: None,
             facts: Box::new(facts),
         }
@@ -503,6 +510,10 @@ impl FarmWorker {
         }
         if self.link.is_none() && self.running.is_empty() && now.since(self.last_seen) >= timeout {
             return (WorkerState::Away, format!("it has not asked for work for {silent} s"));
+        }
+        if let Some(protocol) = self.other_protocol() {
+            let mismatch = protocol.mismatch("the worker", "its master");
+            return (WorkerState::Draining, format!("gets no new jobs: {mismatch}"));
         }
         if self.drained {
             let reason = "an administrator drained the worker, so it gets no new jobs until it is resumed".to_owned();

@@ -342,6 +342,14 @@ impl SlotLinks {
         Ok((side, partner))
     }
 
+    /// The id and name of the neighbour that has opened this link, for the record of its refusal. `None` if the link
+    /// is another kind, or the neighbour's second one, which is refused together with the first.
+    pub(super) fn refused_neighbour(&self, link: LinkId, hello: &SlotHello) -> Option<(ServerId, String)> {
+        let grant = self.grants.get(&link)?;
+        let id = ServerId::new(format!("{}/{}", grant.name, hello.server_id.tag()))?;
+        (hello.side == LoanSide::Borrower).then(|| (id, grant.name.clone()))
+    }
+
     /// Records that a message has arrived. Returns this master's side and the partner's id, or `None` before its HELLO.
     pub(super) fn on_message(&mut self, link: LinkId, now: Time) -> Option<(LoanSide, ServerId)> {
         let entry = self.table.get_mut(&link)?;

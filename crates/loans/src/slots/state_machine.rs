@@ -159,6 +159,9 @@ impl SlotLoans {
 
     /// Handles a partner's HELLO. Closes any earlier link to the same partner in the same role.
     pub fn on_hello(&mut self, link: LinkId, hello: SlotHello, known: KnownPeerInfo, now: Time) {
+        if hello.protocol.is_other() {
+            return self.refuse_protocol(link, &hello, now);
+        }
         self.needs_flush = true;
         let (side, partner) = match self.links.on_hello(link, hello, known, now) {
             Ok(accepted) => accepted,
@@ -210,6 +213,19 @@ impl SlotLoans {
         let parts = [self.links.deadline(), self.borrowing_deadline(), self.lending.deadline(), self.loan_table.due];
         self.due = parts.into_iter().flatten().min();
         self.needs_flush = false;
+    }
+
+    /// Tells a master with another protocol number what to upgrade, and closes its link.
+    fn refuse_protocol(&mut self, link: LinkId, hello: &SlotHello, now: Time) {
+        let reason = hello.protocol.mismatch("the other master", "this master");
+        let error = hello.protocol.refusal("SLOTS", "this master");
+        self.links.out.send(link, Message::plain(Body::Error(Box::new(error))));
+        if let Some((id, name)) = self.links.refused_neighbour(link, hello) {
+            self.links.out.log_limited(LogLevel::Warn, "neighbours", format!("neighbour {name} is refused: {reason}"));
+            self.links.out.notice(SlotNotice::InboundNeighbour { id, name, gone: Some(reason.clone()) });
+        }
+        // As after an error from the partner, wait long before connecting again.
+        self.on_error(link, reason, now);
     }
 
     /// Sends a protocol error to a partner, and closes its link.

@@ -393,6 +393,9 @@ fn send_request(
         Err(error @ ConnectionError::Unencrypted(_)) => {
             (CandidateAnswer::Refused(wire::ErrorCode::Unauthorized, error.to_string()), None)
         }
+        Err(error @ ConnectionError::OtherProtocol(..)) => {
+            (CandidateAnswer::Refused(wire::ErrorCode::OtherProtocol, error.to_string()), None)
+        }
         Err(error) => (CandidateAnswer::Failed(error.to_string()), None),
     }
 }

@@ -6,25 +6,24 @@
 //! | probe | sent to | shows |
 //! |---|---|---|
 //! | the plain heartbeat | a configured peer that ignores or rejects the full one | whether it knows only that line |
-//! | `HELLO` | a peer that describes itself as a master | whether it is native, or only copies the form of our heartbeat |
+//! | `HELLO` | a peer that describes itself as a master | its protocol number, or that it only copies the form of our heartbeat |
 //! | `LOAD` | a third-party peer, after each heartbeat | its load |
 //!
 //! `HELLO` is sent on the heartbeat connection. A native node answers in order, so an answer to the next heartbeat
 //! proves that the peer has skipped it, however slow the network is. `LOAD` gets its own connection, so a program that
 //! hangs or disconnects on it stays ALIVE. Programs that use the course's protocol generations are never sent `LOAD`.
 //!
-//! Only these probes decide what a peer implements, because any program can copy the form of a native heartbeat, and
-//! earlier releases carry no mark of their own. A peer that closes the connection three times also counts as
-//! third-party. A time limit would mistake a slow native master for one, and founding a group without it would give two
-//! groups.
+//! Only these probes decide what a peer implements, because any program can copy the form of a native heartbeat. A
+//! peer that closes the connection three times also counts as third-party. A time limit would mistake a slow native
+//! master for one, and founding a group without it would give two groups.
 
 use std::time::Duration;
 
-use mutirao_state_machine::LinkId;
 use mutirao_state_machine::masters::Implementation;
+use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::third_party::PeerLoad;
 use mutirao_wire::time::{Backoff, Time};
-use mutirao_wire::{Address, Learnt, LoadField, Role, Status};
+use mutirao_wire::{Address, Learnt, LoadField, Protocol, Role, Status};
 
 use super::{PeerRowId, Registry, RegistryNotice};
 use crate::peer::RegistryPeer;
@@ -85,6 +84,8 @@ pub(crate) struct CapabilityProbes {
     /// The values of the load that the peer's last heartbeat answer has omitted, although it had the native form.
     pub(crate) omitted: Vec<LoadField>,
     pub(crate) implementation: Implementation,
+    /// The number in the last answer to `HELLO`.
+    pub(crate) protocol: Protocol,
     /// The link on which `HELLO` is pending.
     hello_link: Option<LinkId>,
     hello_due: Time,
@@ -135,10 +136,10 @@ impl CapabilityProbes {
     /// Resets the probes after a refused connection, because the program may come back changed. Any pending `LOAD` is
     /// ignored.
     pub(super) fn on_connect_failed(&mut self) {
-        let implementation = self.implementation;
         let omitted = std::mem::take(&mut self.omitted);
         *self = CapabilityProbes {
-            implementation,
+            implementation: self.implementation,
+            protocol: self.protocol,
             omitted,
             load: Some(Err(LoadError::Unreachable)),
             ..CapabilityProbes::default()
@@ -163,6 +164,7 @@ impl CapabilityProbes {
 
     fn conclude(&mut self, implementation: Implementation, ask_again: Time) {
         self.implementation = implementation;
+        self.protocol = Protocol::OWN;
         self.hello_link = None;
         self.disconnects = 0;
         self.hello_due = ask_again;
@@ -281,15 +283,20 @@ impl Registry {
     }
 
     /// Handles an answer to [`RegistryNotice::SendHello`]. Returns `false` if none was pending on this link.
-    pub fn on_hello_answer(&mut self, link: LinkId, implementation: Implementation) -> bool {
-        let is_pending = self.row_on(link).is_some_and(|peer| peer.probes.hello_link == Some(link));
-        if is_pending {
-            self.with_link(link, |peer, _| {
-                peer.probes.conclude(implementation, Time::FAR);
-                peer.probes.load = None;
-            });
+    pub fn on_hello_answer(&mut self, link: LinkId, implementation: Implementation, protocol: Protocol) -> bool {
+        let Some(peer) = self.row_on(link).filter(|peer| peer.probes.hello_link == Some(link)) else { return false };
+        if protocol.is_other() && protocol != peer.probes.protocol {
+            let mismatch = protocol.mismatch(&format!("the master at {}", peer.address), "this master");
+            self.out.log(LogLevel::Warn, format!("{mismatch}. Until then they share no votes, replicas or slots"));
         }
-        is_pending
+        // Keep asking a master with another number, because its upgrade may be too quick for a connection to fail.
+        let ask_again = if protocol.is_other() { Time::ZERO } else { Time::FAR };
+        self.with_link(link, |peer, _| {
+            peer.probes.conclude(implementation, ask_again);
+            peer.probes.protocol = protocol;
+            peer.probes.load = None;
+        });
+        true
     }
 
     /// Handles the outcome of [`RegistryNotice::SendLoad`].

@@ -5,7 +5,7 @@ use mutirao_state_machine::masters::{MasterView, RegistryView};
 use mutirao_state_machine::{LinkId, masters};
 use mutirao_wire::third_party::PeerLoad;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Learnt, Presence, Role, Score, ServerId, Status};
+use mutirao_wire::{Address, Learnt, Presence, Protocol, Role, Score, ServerId, Status};
 
 use super::Registry;
 
@@ -48,12 +48,13 @@ impl ConnectedMaster<'_> {
 }
 
 impl Registry {
-    /// Native masters that are ALIVE and have an open link, best score first.
+    /// Native masters that are ALIVE and have an open link, best score first. Those with another protocol number are
+    /// left out.
     pub fn masters(&self) -> Vec<ConnectedMaster<'_>> {
         let found = self.peers.values().filter_map(|peer| {
             let presence = peer.presence.as_deref()?;
             let fits = peer.status == Status::Alive && !peer.is_self && presence.role == Role::Master;
-            if !fits || !peer.serves_native_tasks() || peer.rtt_us.is_none() {
+            if !fits || !peer.serves_native_tasks() || peer.rtt_us.is_none() || peer.other_protocol().is_some() {
                 return None;
             }
             let is_native = peer.is_native();
@@ -69,6 +70,11 @@ impl Registry {
         found.order_by_key(|master| (master.score, master.link));
         found.dedup_by(|one, other| one.presence.server_id == other.presence.server_id);
         found
+    }
+
+    /// A peer's protocol number, if it is known to be another one than this node's.
+    pub fn other_protocol_of(&self, id: &ServerId) -> Option<Protocol> {
+        self.peers.values().filter(|peer| peer.server_id.as_ref() == Some(id)).find_map(|peer| peer.other_protocol())
     }
 
     /// The third-party peers to which a client may be sent, best score first.
@@ -97,7 +103,7 @@ impl Registry {
                 server_id: server_id.clone(),
                 name: presence.name.clone(),
                 address: peer.address.clone(),
-                link: if peer.status == Status::Alive { peer.link() } else { None },
+                link: if peer.status == Status::Alive && peer.other_protocol().is_none() { peer.link() } else { None },
                 alive: peer.status == Status::Alive,
                 has_left: peer.shown_status(self.timeout, now) == Status::Left,
                 group: presence.group.clone(),

@@ -123,7 +123,8 @@ impl Replicator {
         let session = partner.session;
         let seq = self.seq;
         let forget = in_flight.forget.clone();
-        let request = Box::new(literal!(CopyRequest { master, address, to, session, seq, forget, jobs }));
+        let protocol = mutirao_wire::Protocol::OWN;
+        let request = Box::new(literal!(CopyRequest { master, address, protocol, to, session, seq, forget, jobs }));
         partner.in_flight = Some(in_flight);
         self.out.notice(ReplicationNotice::SendRequest { to: partner.address.clone(), request });
     }

@@ -157,6 +157,8 @@ declare! {
         pub presence: Presence = "" as Flat,
         /// `VERSION` of the program, such as `0.1.0`.
         pub version: String = "VERSION",
+        /// `PROTOCOL`: the number of the protocol that the node speaks.
+        pub protocol: crate::Protocol = "PROTOCOL" as crate::protocol::ProtocolNumber,
         /// `DIALECTS` that the node understands.
         pub dialects: Vec<String> = "DIALECTS" as DialectList,
         /// `LINE_BYTES`: longest line that the node reads, in bytes without the newline.

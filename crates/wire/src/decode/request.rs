@@ -66,6 +66,9 @@ fn read_declared(fields: &LineFields, task: &TaskDeclaration, mode: ParseMode) -
             None => {}
         }
     }
+    if task.name == "HELLO" {
+        crate::Protocol::check_hello(parts)?;
+    }
     if task.name == "HELLO"
         && let Some(proof) = Proof::read_request(parts)?
     {

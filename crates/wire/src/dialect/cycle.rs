@@ -270,6 +270,7 @@ mod tests {
     fn alive() -> Body {
         let services = vec![ServiceOffer { name: ServiceName::run(), methods: vec![], idempotent: vec![] }];
         let native = NativeWorker {
+            protocol: crate::Protocol::OWN,
             name: "anna".to_owned(),
             slots: 4,
             services,
@@ -313,6 +314,7 @@ mod tests {
         let name = "m".to_owned();
         let timeout = Duration::from_secs(6);
         Body::WorkerWelcome(Box::new(WorkerWelcome {
+            protocol: crate::Protocol::OWN,
             server_id,
             name,
             timeout,
@@ -342,8 +344,8 @@ mod tests {
     }
 
     const UNIVERSAL: &str = "{\"WORKER\":\"ALIVE\",\"WORKER_UUID\":\"W\",\"NAME\":\"anna\",\"SLOTS\":4,\"WAIT\":true,\
-                             \"SERVICES\":[\"run\"],\"JOBS\":[\"3fa9c1d2-7-42/1\"],\"worker\":\"alive\",\
-                             \"worker_uuid\":\"W\"}\n";
+                             \"SERVICES\":[\"run\"],\"JOBS\":[\"3fa9c1d2-7-42/1\"],\"PROTOCOL\":2,\
+                             \"worker\":\"alive\",\"worker_uuid\":\"W\"}\n";
 
     #[test]
     fn a_worker_still_announces_itself_as_native_after_an_election() {
@@ -364,7 +366,7 @@ mod tests {
     fn a_worker_starts_in_the_universal_form_and_adopts_that_of_the_answer() {
         let official = "{\"WORKER\":\"ALIVE\",\"WORKER_UUID\":\"W\"}\n";
         let native = "{\"WORKER\":\"ALIVE\",\"WORKER_UUID\":\"W\",\"NAME\":\"anna\",\"SLOTS\":4,\"WAIT\":true,\
-                      \"SERVICES\":[\"run\"],\"JOBS\":[\"3fa9c1d2-7-42/1\"]}\n";
+                      \"SERVICES\":[\"run\"],\"JOBS\":[\"3fa9c1d2-7-42/1\"],\"PROTOCOL\":2}\n";
         let lower = "{\"worker\":\"alive\",\"worker_uuid\":\"W\"}\n";
         let greeting = "{\"TASK\":\"WORKER\",\"RESPONSE\":\"OK\",\"SERVER_ID\":\"M\",\"NAME\":\"m\",\"TIMEOUT_MS\":6000,\
                         \"FAILOVER\":[],\"DROP\":[]}\n";

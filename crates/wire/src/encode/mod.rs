@@ -89,7 +89,8 @@ pub fn encode(message: &Message, out: &mut Vec<u8>) {
         Body::Login(token) => request("HELLO", id, out).text("TOKEN", token.expose()).end(),
         Body::Proof(proof) => {
             let line = match &**proof {
-                Proof::Challenge { .. } | Proof::Response { .. } => request("HELLO", id, out),
+                Proof::Challenge { .. } => request("HELLO", id, out).number("PROTOCOL", crate::Protocol::OWN.0.into()),
+                Proof::Response { .. } => request("HELLO", id, out),
                 Proof::Counter { .. } => response("HELLO", "OK", id, out),
                 Proof::Proved => response("HELLO", "OK", id, out).flag("PROVED", true),
             };

@@ -120,6 +120,7 @@ fn hello() -> impl Strategy<Value = HelloAnswer> {
             let (line_bytes, secret, uptime, heartbeats, interval, timeout) = numbers;
             let (supervisor, supervisor_reached) = reports;
             HelloAnswer {
+                protocol: crate::Protocol::OWN,
                 presence,
                 version,
                 dialects,
@@ -361,7 +362,7 @@ pub(crate) fn worker_alive() -> impl Strategy<Value = WorkerAlive> {
     let native =
         (name(), 0..=MAX_SLOTS, vec(offer(), 0..3), vec(attempt(), 0..3), of(loans::epoch()), of(loans::loan_id()))
             .prop_map(|(name, slots, services, jobs, epoch, loan_id)| {
-                Box::new(NativeWorker { name, slots, services, jobs, epoch, loan_id })
+                Box::new(NativeWorker { protocol: crate::Protocol::OWN, name, slots, services, jobs, epoch, loan_id })
             });
     let listens = (of(address()), 1..=u16::MAX).prop_map(|(at, port)| Listens { host: at.map(|at| at.host), port });
     (server_id(), of(key()), of(listens), of(native)).prop_map(|(worker, owner, listens, native)| WorkerAlive {
@@ -394,6 +395,7 @@ fn worker_view() -> impl Strategy<Value = WorkerView> {
     (identity, numbers).prop_map(
         |((worker, name, status, native, owner), ((slots, running), (done, failed), services, last_seen, reason))| {
             WorkerView {
+                other_protocol: None,
                 worker,
                 name,
                 status,
@@ -441,6 +443,7 @@ fn farm_body() -> impl Strategy<Value = Body> {
     let failover = (vec(address(), 0..3), of(any::<bool>()));
     let welcome = (server_id(), name(), millis(), failover, vec(attempt(), 0..3), of(loans::terms())).prop_map(
         |(server_id, name, timeout, (failover, open), drop, terms)| WorkerWelcome {
+            protocol: crate::Protocol::OWN,
             server_id,
             name,
             timeout,
@@ -679,6 +682,7 @@ fn pages_of_jobs_workers_and_instances_are_cut_to_a_line_too() {
 
     let server_id = longest_presence().server_id;
     let worker = WorkerView {
+        other_protocol: None,
         worker: server_id.clone(),
         name: "n".to_owned(),
         status: WorkerState::Idle,
@@ -742,6 +746,7 @@ fn the_longest_results_sentences_and_offers_fit_a_line() {
     let offer =
         ServiceOffer { name: name(), methods: vec![name(); MAX_METHODS], idempotent: vec![name(); MAX_METHODS] };
     let native = NativeWorker {
+        protocol: crate::Protocol::OWN,
         name: "n".to_owned(),
         slots: MAX_SLOTS,
         services: vec![offer.clone(); MAX_SERVICES],
@@ -795,6 +800,7 @@ fn jobs_and_calls_read_as_protocol_md_shows_them() {
 #[test]
 fn every_message_but_pages_fits_a_line_at_its_longest() {
     let hello = HelloAnswer {
+        protocol: crate::Protocol::OWN,
         presence: longest_presence(),
         version: "0.1.0".to_owned(),
         dialects: vec!["native".to_owned(); 4],

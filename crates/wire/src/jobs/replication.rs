@@ -29,6 +29,8 @@ declare! {
         pub master: ServerId = "SERVER_ID",
         /// `ADDRESS` of the sender.
         pub address: Address = "ADDRESS",
+        /// `PROTOCOL`: the number of the protocol that the sender speaks.
+        pub protocol: crate::Protocol = "PROTOCOL" as crate::protocol::ProtocolNumber,
         /// `TO`: the id of the receiver. Another master at the same address stores nothing.
         pub to: ServerId = "TO",
         /// `SESSION`: changes whenever the sender has lost the job states that it got from the receiver, which must

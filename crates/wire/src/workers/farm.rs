@@ -82,6 +82,8 @@ declare! {
         /// `JOBS`: the worker's running and unacknowledged attempts, as `"<JOB_ID>/<ATTEMPT>"`. After a reconnect, the
         /// master resends any assignment missing from this list, and does not reassign the listed ones.
         pub jobs: Vec<Attempt> = "JOBS" as AttemptList<false>,
+        /// `PROTOCOL`: the number of the protocol that the worker speaks.
+        pub protocol: crate::Protocol = "PROTOCOL" as crate::protocol::ProtocolNumber,
     }
 }
 
@@ -106,6 +108,8 @@ declare! {
         pub failover: Vec<Address> = "FAILOVER" as FailoverList,
         /// `DROP`: attempts in the worker's `JOBS` that are no longer needed. The worker stops and discards them.
         pub drop: Vec<Attempt> = "DROP" as AttemptList,
+        /// `PROTOCOL`: the number of the protocol that the master speaks.
+        pub protocol: crate::Protocol = "PROTOCOL" as crate::protocol::ProtocolNumber,
     }
 }
 
@@ -204,6 +208,8 @@ declare! {
         pub last_seen: Duration = "LAST_SEEN_MS",
         /// `REASON` why the worker has this status.
         pub reason: String = "REASON" as OrDefault,
+        /// `PROTOCOL`: the worker's protocol number. Left out if it is the master's.
+        pub other_protocol: Option<u32> = "PROTOCOL",
         /// The worker's resources, as it reported them.
         pub resources: Option<crate::needs::WorkerResources> = "HAS",
         /// The values that `reason` mentions.

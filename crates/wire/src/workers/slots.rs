@@ -303,6 +303,8 @@ declare! {
         pub server_id: ServerId = "SERVER_ID",
         /// `NAME` of the sender.
         pub name: String = "NAME" as NodeName,
+        /// `PROTOCOL`: the number of the protocol that the sender speaks.
+        pub protocol: crate::Protocol = "PROTOCOL" as crate::protocol::ProtocolNumber,
         /// `PORT` on which the sender serves the files of its jobs.
         pub port: u32 = "PORT",
         /// `TIMEOUT_MS`: after this long without a message, the sender closes a connection on which slots are in use.

@@ -98,7 +98,10 @@ impl SharedRelay {
             let mut master = template.pinned_to(template.address());
             thread::sleep(RETRY_INTERVAL / 10);
             while let Err(error) = master.connect() {
-                if matches!(error, ConnectionError::Login(..) | ConnectionError::Unencrypted(_)) {
+                if matches!(
+                    error,
+                    ConnectionError::Login(..) | ConnectionError::Unencrypted(_) | ConnectionError::OtherProtocol(..)
+                ) {
                     return error;
                 }
                 let began = Instant::now();

@@ -195,6 +195,7 @@ fn a_burst_of_resumptions_is_logged_once_and_by_name() {
             _ => None,
         };
         let reported = NativeWorker {
+            protocol: mutirao_wire::Protocol::OWN,
             name: "w1".to_owned(),
             slots: 1,
             services: vec![],
@@ -462,6 +463,7 @@ fn ten_thousand_workers_are_no_slower_to_pick_from_than_ten() {
     for n in 0..10_000_u64 {
         let reply = Reply { link: LinkId(n * 2), id: None, turn: Turn::new(n) };
         let reported = NativeWorker {
+            protocol: mutirao_wire::Protocol::OWN,
             name: "n".to_owned(),
             slots: 2,
             services: vec![offer("primes")],
@@ -494,6 +496,7 @@ fn a_full_farm_refuses_clearly_and_evicts_dormant_workers() {
     for n in 0..=MAX_WORKERS as u64 {
         let reply = harness.reply(n * 2);
         let reported = NativeWorker {
+            protocol: mutirao_wire::Protocol::OWN,
             name: "n".to_owned(),
             slots: 1,
             services: Vec::new(),
@@ -524,8 +527,15 @@ fn a_full_farm_refuses_clearly_and_evicts_dormant_workers() {
 /// Registers a borrowed worker, given the highest epoch that it has seen and the epoch of its welcome.
 fn register_borrowed(harness: &mut FarmHarness, link: u64, seen: Option<Epoch>, welcome: Epoch) -> Vec<FarmEffect> {
     let reply = harness.reply(link);
-    let reported =
-        NativeWorker { name: "N".into(), slots: 1, services: vec![], jobs: vec![], epoch: seen, loan_id: None };
+    let reported = NativeWorker {
+        protocol: mutirao_wire::Protocol::OWN,
+        name: "N".into(),
+        slots: 1,
+        services: vec![],
+        jobs: vec![],
+        epoch: seen,
+        loan_id: None,
+    };
     let owner = Some("other".to_owned());
     let alive = WorkerAlive { worker: id("N"), owner, listens: None, native: Some(Box::new(reported)) };
     let terms = Terms { owner: id("other"), owner_address: None, epoch: welcome, loan_id: None, lease: None };
@@ -598,8 +608,15 @@ fn a_disabled_borrowed_worker_gets_work_again_once_it_belongs_to_this_master() {
         }
         harness.closed(0);
         let reply = harness.reply(2);
-        let native =
-            NativeWorker { name: "N".into(), slots: 1, services: vec![], jobs: vec![], epoch: None, loan_id: None };
+        let native = NativeWorker {
+            protocol: mutirao_wire::Protocol::OWN,
+            name: "N".into(),
+            slots: 1,
+            services: vec![],
+            jobs: vec![],
+            epoch: None,
+            loan_id: None,
+        };
         let alive = WorkerAlive { worker: id("N"), owner: None, listens: None, native: Some(Box::new(native)) };
         harness.farm.on_alive(reply, localhost(), alive, Some(terms), harness.now);
         harness.effects();
@@ -609,4 +626,31 @@ fn a_disabled_borrowed_worker_gets_work_again_once_it_belongs_to_this_master() {
             "rebound: {rebound}, sent home: {sent_home}"
         );
     }
+}
+
+#[test]
+fn a_worker_with_another_protocol_number_delivers_its_attempt_and_gets_nothing_until_it_is_upgraded() {
+    let mut harness = FarmHarness::new();
+    harness.protocol = mutirao_wire::Protocol(1);
+    let effects = harness.native(0, "N", 4, &["primes"], &[attempt("a", 1)]);
+    let [(worker, held)] = &claims(&effects)[..] else { panic!("{effects:?}") };
+    harness.farm.resolve_claim(*worker, held, true);
+    let effects = harness.effects();
+    assert_eq!(welcome(&effects).drop, []);
+    assert!(
+        matches!(sent_bodies(&effects).last(), Some(Some(Body::Error(error))) if error.code == ErrorCode::OtherProtocol)
+    );
+    assert_eq!(harness.assign(assignment("b", "primes", "1")), None);
+    assert_eq!(harness.view("N").other_protocol, Some(1));
+    assert!(harness.farm.describe_other_protocols(&service("primes")).unwrap().ends_with("upgrade worker N!"));
+    assert_eq!(harness.farm.describe_other_protocols(&service("sleep")), None);
+
+    harness.status(0, Some("N"), Some(attempt("a", 1)), true);
+    assert_eq!(harness.ended().len(), 1);
+    assert!(matches!(sent_bodies(&harness.recorded("a"))[..], [Some(Body::StatusAck(_))]));
+    assert_eq!(harness.assign(assignment("b", "primes", "1")), None);
+
+    harness.protocol = mutirao_wire::Protocol::OWN;
+    harness.native(2, "N", 4, &["primes"], &[]);
+    assert!(harness.assign(assignment("b", "primes", "1")).is_some());
 }

@@ -86,6 +86,7 @@ impl NodeModel {
                 let reply = self.harness.reply(link);
                 let jobs = jobs.into_iter().map(nth_attempt).collect();
                 let reported = NativeWorker {
+                    protocol: mutirao_wire::Protocol::OWN,
                     name: "n".to_owned(),
                     slots,
                     services: vec![offer("query")],

@@ -127,6 +127,7 @@ pub(super) fn hello(master: usize) -> SlotHello {
     let name = format!("m{master}");
     let port = address(master).port.into();
     SlotHello {
+        protocol: mutirao_wire::Protocol::OWN,
         server_id: id(&name),
         name,
         side: LoanSide::Borrower,

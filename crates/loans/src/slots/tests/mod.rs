@@ -518,3 +518,19 @@ fn idle_keepalives_are_rare_only_between_circle_members() {
     let floor = Some("floor");
     assert_eq!([[floor, floor], [floor, None], [None, floor], [None, None]].map(is_quiet), [true, false, false, false]);
 }
+
+#[test]
+fn a_master_with_another_protocol_number_borrows_nothing_until_it_is_upgraded() {
+    let mut cluster = SlotTestCluster::new(&[&[], &[2]]);
+    let older = SlotHello { protocol: mutirao_wire::Protocol(1), ..hello(0) };
+    cluster.masters[0].slots = SlotLoans::new(older, policy(), &[]);
+    cluster.submit(0, &sleep(), 1);
+    cluster.run(20 * SECOND);
+    assert_eq!(waiting(&cluster, 0), 1);
+    assert!(cluster.sent < 10, "a refused master does not retry at once: {} messages", cluster.sent);
+
+    cluster.masters[0].slots = SlotLoans::new(hello(0), policy(), &[]);
+    cluster.submit(0, &sleep(), 1);
+    cluster.run(SECOND);
+    assert_eq!(running(&cluster, 0, 1), 2);
+}

@@ -87,6 +87,7 @@ impl RealWorker {
         let failover = Vec::new();
         let drop = Vec::new();
         self.deliver(Body::WorkerWelcome(Box::new(WorkerWelcome {
+            protocol: mutirao_wire::Protocol::OWN,
             server_id,
             name,
             timeout,

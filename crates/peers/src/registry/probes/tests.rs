@@ -150,7 +150,7 @@ fn the_second_answer_of_a_slow_native_peer_proves_nothing() {
     bench.next();
     assert_eq!(bench.answer_as_master(), ["HELLO", "full"]);
     assert!(bench.answer().is_empty());
-    assert!(bench.registry.on_hello_answer(bench.link, Implementation::Native));
+    assert!(bench.registry.on_hello_answer(bench.link, Implementation::Native, mutirao_wire::Protocol::OWN));
     assert!(bench.registry.masters()[0].accepts_clients());
 }
 
@@ -245,4 +245,21 @@ fn an_answer_with_our_id_is_an_echo_unless_it_comes_from_our_port() {
         bench.answer_as("self", false);
         assert_eq!(bench.registry.view(bench.now).len(), listed);
     }
+}
+
+#[test]
+fn a_master_with_another_protocol_number_is_only_listed_and_is_asked_until_it_is_upgraded() {
+    let mut bench = ProbeBench::new();
+    for protocol in [mutirao_wire::Protocol(1), mutirao_wire::Protocol(1), mutirao_wire::Protocol::OWN] {
+        assert!(bench.answer_as_master().contains(&"HELLO"));
+        assert!(bench.registry.on_hello_answer(bench.link, Implementation::Native, protocol));
+        let view = bench.registry.group_view(bench.now);
+        assert!(view.masters[0].alive);
+        assert_eq!(
+            (bench.registry.masters().is_empty(), view.masters[0].link.is_none()),
+            (protocol.is_other(), protocol.is_other())
+        );
+        bench.next();
+    }
+    assert!(!bench.answer_as_master().contains(&"HELLO"));
 }

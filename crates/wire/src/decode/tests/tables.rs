@@ -72,7 +72,7 @@ const PROTOCOL_TABLES: &[ManualTable] = &[
 
 const AGREEMENT_TABLES: &[ManualTable] = &[
     ("## In HEARTBEAT and HELLO", 0, &[of::<GroupPresence>()], &[]),
-    ("## The proof of the key", 0, &[of::<Proof>()], &["PROVED"]),
+    ("## The proof of the key", 0, &[of::<Proof>()], &["PROVED", "PROTOCOL"]),
     ("## The common header", 0, &[of::<Envelope>()], &[]),
     ("## ELECT", 0, &[of::<ElectAnswer>()], &["LEADER_RAFT_ID", "LEADER_NAME", "LEADER_ADDRESS", "LEADER_STATUS"]),
     ("## ELECT", 1, &[of::<ElectKind>()], &["KIND"]),

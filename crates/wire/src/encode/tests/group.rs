@@ -530,7 +530,7 @@ fn the_proof_of_the_key_is_four_lines() {
         (
             challenge,
             format!(
-                r#"{{"TASK":"HELLO","SERVER_ID":"A",<GROUP>,"RAFT_ID":1,"RUN":"{r}","CHALLENGE":"{a}","LEDGER":2}}"#
+                r#"{{"TASK":"HELLO","PROTOCOL":2,"SERVER_ID":"A",<GROUP>,"RAFT_ID":1,"RUN":"{r}","CHALLENGE":"{a}","LEDGER":2}}"#
             ),
         ),
         (
