@@ -56,9 +56,8 @@ step all conda "R and another Python from conda-forge, at a neighbour that has n
 step all software "--software with pixi, PyTorch and the Pythons of conda-forge" large_software
 step all study "examples/study across three labs, beside a plain loop" study
 step all upgrade "a lab of the previous release, upgraded under load" upgrade
-step all ssh "machines added over SSH, and upgraded from 0.6.0 under load" over_ssh
+step all ssh "machines added over SSH, and upgraded from 0.7.0 under load" over_ssh
 step all nfs "a lab on a real NFS server and two clients, in User-mode Linux" on_nfs
-step all forwarding-mixed "forwarding beside machines with 0.4.0, the last release without it" forwarding b9a1b22d
 step all openapi "/openapi.json, with schemathesis" openapi
 step all recipes "the recipe for batch systems" recipes
 step all slurm "job scripts with --slurm and with sbatch, on a real Slurm behind a firewall" recipes slurm
@@ -493,7 +492,7 @@ build_release() {
 }
 
 upgrade() {
-    local previous=ee900e75
+    local previous=9b37aa55
     needs_namespaces
     PATH=/usr/sbin:/usr/bin:/sbin:/bin needs git python3 python3-venv
     build_programs
@@ -502,7 +501,7 @@ upgrade() {
 }
 
 over_ssh() {
-    local previous=ee900e75
+    local previous=9b37aa55
     needs_namespaces
     PATH=/usr/sbin:/usr/bin:/sbin:/bin needs git python3 procps openssh-server bindfs tcsh fish
     [ -c /dev/fuse ] || skip "needs FUSE"
@@ -527,14 +526,12 @@ on_nfs() {
     python3 -B .ci/nfs target/sim/mutirao "$work/tools"
 }
 
-# With a commit, it tests labs in which some machines run that release.
 forwarding() {
     needs_namespaces
     needs git python3
     unshare --map-root-user --net tc qdisc add dev lo root tbf rate 1mbit burst 4000 latency 1ms || skip "links cannot be limited here"
     build_optimised
-    [ $# = 0 ] || build_release "$1"
-    timeout 900 python3 -B tests/forwarding.py target/sim/mutirao ${1:+"target/releases/$1/target/debug/mutirao"}
+    timeout 900 python3 -B tests/forwarding.py target/sim/mutirao
 }
 
 openapi() {

@@ -1,8 +1,8 @@
 """Checks forwarding and compression between real machines in network namespaces, by the bytes on their links.
 
-    python3 tests/forwarding.py PROGRAM [PROGRAM_OF_0.4.0]
+    python3 tests/forwarding.py PROGRAM
 
-With the second program, it checks only labs of mixed versions. It needs root, iproute2 and nftables.
+It needs root, iproute2 and nftables.
 """
 
 import os
@@ -106,33 +106,20 @@ def a_corrupt_cache_reaches_no_job(new):
     assert "arrived damaged" in logs or holder.traffic()[0] < SIZE
 
 
-def an_old_worker_fetches_from_the_master_beside_the_chain(new, old):
-    lab = Lab(new, [new, old, new, new])
-    lab.fill()
-    assert 2 < lab.copies_sent("--dataset") < 3.5
-
-
-def new_workers_fetch_plain_bytes_from_an_old_master(new, old):
-    lab = Lab(old, [new] * 2)
-    lab.fill(source="yes one line of text")
-    assert lab.copies_sent("--input") > 2
-
-
-ONE_VERSION = [
+TESTS = [
     one_copy_leaves_the_master_also_for_small_files_and_sealed_workers,
     a_worker_that_opts_out_opens_no_port_and_still_gets_compressed_text,
     the_master_serves_workers_with_firewalls_between_them,
     the_chain_survives_a_worker_that_dies_while_it_forwards,
     a_corrupt_cache_reaches_no_job,
 ]
-MIXED = [an_old_worker_fetches_from_the_master_beside_the_chain, new_workers_fetch_plain_bytes_from_an_old_master]
 
 if __name__ == "__main__":
     if os.getpid() == 1:
         sys.exit(globals()[sys.argv[1]](*sys.argv[2:]))
     programs = [os.path.abspath(path) for path in sys.argv[1:]] or sys.exit(__doc__)
     failures = 0
-    for test in MIXED if programs[1:] else ONE_VERSION:
+    for test in TESTS:
         with tempfile.TemporaryDirectory(prefix="forwarding-") as directory:
             command = [*ISOLATE, sys.executable, "-B", os.path.abspath(__file__), test.__name__, *programs]
             code = subprocess.run(command, cwd=directory).returncode

@@ -12,6 +12,8 @@ from typing import NamedTuple
 # `--needs home` forces its jobs onto ours.
 LOADS = {"plain": ("laptop", ""), "copies1": ("alpha", "--copies 2"), "copies2": ("beta", "--copies 2"),
          "borrowed": ("laptop", "--needs away"), "lent": ("gamma", "--needs home")}
+# The same for the jobs that only one worker can run.
+ORIGINS = LOADS | {"at-alpha": ("alpha", ""), "at-beta": ("beta", "")}
 BLOB = random.Random(0).randbytes(70_000)
 # Its arguments are the batch, the number of the job and the batch before it. `expected` computes the same outputs.
 # The checkpoint `journal` has random lines, so a job that starts from nothing cannot write the same one again.
@@ -75,7 +77,7 @@ def write_inputs(batch: Batch, place: Path) -> None:
 def client_words(batch: Batch) -> list[str]:
     """`each` for several jobs, and `submit` for one."""
     before = batch.after.name if batch.after else ""
-    options = f"--batch {batch.name} --input seed --input data {LOADS[batch.load][1]} {batch.options}".split()
+    options = f"--batch {batch.name} --input seed --input data {ORIGINS[batch.load][1]} {batch.options}".split()
     if before:
         options += ["--after", before]
     if batch.has_setup:

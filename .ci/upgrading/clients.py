@@ -4,7 +4,7 @@ import shutil
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
-from batches import LOADS, Batch, client_words, has_expected_bytes, write_inputs
+from batches import LOADS, ORIGINS, Batch, client_words, has_expected_bytes, write_inputs
 from machines import Machine, Row, program, wait_until
 
 WORKERS = {"borrowed": ["gamma-worker"], "lent": ["alpha-worker", "beta-worker", "a1", "b1"]}
@@ -19,10 +19,10 @@ class Clients:
         self.python_places: list[Path] = []
         self.losses: list[str] = []
         self.refused: list[Batch] = []
-        self.phase = 0  # odd while a master restarts
+        self.phase = 0  # odd while masters are being upgraded
 
     def machine(self, batch: Batch) -> Machine:
-        return self.machines[LOADS[batch.load][0]]
+        return self.machines[ORIGINS[batch.load][0]]
 
     def jobs(self, batch: Batch) -> list[Row]:
         return self.machine(batch).listed(f"job ls --batch {batch.name}")
@@ -103,11 +103,10 @@ class Clients:
         ends = [(job["STATUS"], job.get("WORKER_NAME")) for job in jobs]
         if len(ends) != batch.size or any(end != "OK" or (workers and at not in workers) for end, at in ends):
             self.losses.append(f"{batch.name}: its {batch.size} jobs are listed as {ends}")
-        for release in (it for it in ("old", "new") if it != batch.client or batch.name.startswith("early-")):
-            target = f"{batch.name}/fetched-{release}"
-            answer = machine.ask(f"batch results {batch.name} --output-dir {target}", release)
-            if answer.returncode != 0 or not has_expected_bytes(batch, machine.home / target):
-                self.losses.append(f"{batch.name}: the {release} client cannot fetch its outputs: {answer.stderr}")
+        target = f"{batch.name}/fetched"
+        answer = machine.ask(f"batch results {batch.name} --output-dir {target}")
+        if answer.returncode != 0 or not has_expected_bytes(batch, machine.home / target):
+            self.losses.append(f"{batch.name}: its outputs cannot be fetched: {answer.stderr}")
         if batch.until and not all(self.journal(batch).startswith(seen) for seen in self.checkpoints[batch.name]):
             self.losses.append(f"{batch.name} has not gone on from a checkpoint that its master had")
         return jobs

@@ -62,6 +62,7 @@ class Machine:
 
     def install(self, release: str) -> None:
         """Replaces the program by renaming, as a package manager does."""
+        self.release = release
         os.link(self.root / "common" / release / "mutirao", self.home / "bin/next")
         (self.home / "bin/next").replace(self.home / "bin/mutirao")
 
@@ -71,7 +72,7 @@ class Machine:
         environment = f"env -i -C /home/{place} HOME=/home USER={self.name} PATH=/usr/bin:/bin"
         # All machines share the same cores, so a lender would take the others' work for that of its owner.
         environment += " MUTIRAO_CPU_TIMES=/dev/null"
-        # Old programs ignore this variable, whereas they would refuse --neighbours without --project.
+        # The old program ignores this variable, whereas it would refuse --neighbours without --project.
         environment += " NODE_NEIGHBOURS=1"
         stem = self.home / place / log
         with open(f"{stem}.out", "wb") as out, open(f"{stem}.log", "ab") as err:

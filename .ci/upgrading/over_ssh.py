@@ -2,7 +2,7 @@
 
 A user who is not root has a master and four machines with different login shells. Two of them share a network
 home directory. One command adds all four. Then they form a lab of the old release, and one command upgrades them while
-jobs run. Both commands also name a host that is down, and one with a wrong host key.
+they finish their jobs and others wait. Both commands also name a host that is down, and one with a wrong host key.
 """
 
 import os
@@ -182,11 +182,13 @@ class Trial:
         jobs = {name: self.master.type_in(f"submit --needs {name} -- /mnt/job {name}").split()[0] for name in WORKERS}
         wait_until("the jobs run", lambda: all((self.root / name / "tmp/started").exists() for name in WORKERS))
         sweep = "each --needs pc 'echo {} >>/tmp/started; sleep 0.{}' ::: 1 2 3 4"
-        load = f"until [ -e /mnt/signals/done ]; do {program('old')} {sweep}; done"
+        load = f"until [ -e /mnt/signals/done ]; do {program('new')} {sweep}; done"
         self.master.install("new")
         self.master.type_in("up")
         self.workers()
         expect("VERSION" in self.master.type_in("member ls"), "`member ls` does not show that the versions differ")
+        findings = self.master.ask("doctor --json").stdout
+        expect(all(f"worker {name} speaks protocol 1" in findings for name in WORKERS), findings)
         client = self.master.spawn(["sh", "-ec", load], "", "load")
         self.invite_all("upgraded")
         for name, job in jobs.items():
