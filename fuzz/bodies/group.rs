@@ -157,7 +157,6 @@ impl FuzzProofs {
                 challenge: ours.to_owned(),
                 proof,
                 refuses: None,
-                ledger: 1 + raft_id % 2,
             };
         }
         if let Some((asked, Some(countered))) = self.accepted.get(&link) {
@@ -173,7 +172,6 @@ impl FuzzProofs {
             server_id: party(raft_id).0,
             run: run(link),
             challenge: ours.to_owned(),
-            ledger: 1 + raft_id % 2,
         }
     }
 
@@ -426,7 +424,6 @@ fn request(program: &mut FuzzProgram<'_>) -> Body {
                     address: member.address,
                     group: if program.byte().is_multiple_of(4) { "other".to_owned() } else { "default".to_owned() },
                     state_id: member.state_id,
-                    ledger: 2,
                 }))
             }
             3 => {
@@ -461,7 +458,6 @@ pub(super) fn body(program: &mut FuzzProgram<'_>, link: LinkId, proofs: &mut Fuz
                     server_id: server_id(3),
                     run: String::new(),
                     challenge: String::new(),
-                    ledger: 1,
                 },
             }))
         }

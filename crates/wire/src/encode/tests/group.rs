@@ -524,7 +524,12 @@ fn the_proof_of_the_key_is_four_lines() {
     let counter = refuses(None);
     let gone = refuses(Some(Refuses::Gone));
     for (proof, line) in [
-        (challenge, format!(r#"{{"TASK":"HELLO","SERVER_ID":"A",<GROUP>,"RAFT_ID":1,"RUN":"{r}","CHALLENGE":"{a}"}}"#)),
+        (
+            challenge,
+            format!(
+                r#"{{"TASK":"HELLO","PROTOCOL":2,"SERVER_ID":"A",<GROUP>,"RAFT_ID":1,"RUN":"{r}","CHALLENGE":"{a}"}}"#
+            ),
+        ),
         (
             counter,
             format!(
