@@ -98,6 +98,7 @@ impl CoreBench {
         let native = NativeWorker {
             name: "w".to_owned(),
             slots: 1024,
+            resources: None,
             services: vec![offer],
             jobs: Vec::new(),
             epoch: None,

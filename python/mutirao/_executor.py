@@ -249,7 +249,7 @@ class Executor(concurrent.futures.Executor):
         }
         self._job.update({name: value for name, value in optional.items() if value is not None})
         self._variables = dict(env or {})
-        # Workers up to release 0.4.0 would pass it on as if they had set it.
+        # No worker starts the processes of an executor inside a call, so nothing would override it there.
         self._variables.pop(_sandbox.VARIABLE, None)
         if checkpoint:
             self._variables["MUTIRAO_CHECKPOINT"] = "\n".join(checkpoint)
@@ -302,7 +302,7 @@ class Executor(concurrent.futures.Executor):
             self._python = "python" if self._environment else sys.executable
             self._lifetime = self._choose_lifetime(idle_worker_timeout, initializer is not None)
             wheels = self._choose_wheels(listed(packages), None if requirements is None else Path(requirements))
-            self._job["NEEDS"] = [*listed(needs), *self._calls.python_needs, "mutirao-setup"]
+            self._job["NEEDS"] = [*listed(needs), *self._calls.python_needs]
             options, self._more_params = _checkpoints.options_for(self._calls.bridge, checkpoint, stop_within)
             self._job.update(options)
             self._calls.timeout = timeout
@@ -312,7 +312,6 @@ class Executor(concurrent.futures.Executor):
             elif any(paths) or checkpoint:
                 self._use(Files(self._calls.bridge, *paths, checkpoint, update, may_leave_lab))
             if self._environment:
-                self._job["NEEDS"] = [need for need in self._job["NEEDS"] if need not in _environment.IMPLIED_NEEDS]
                 self._variables["MUTIRAO_IN_CONDA"] = "1"
             given = {*self._variables, *(self._environment.own_variables() if self._environment else ())}
             self._private = Private(self._calls.lasting_directory, self._calls.bridge.local, given)
@@ -345,10 +344,10 @@ class Executor(concurrent.futures.Executor):
             raise
 
     def _use(self, files: Files) -> None:
-        files.check(self._calls.workers())
+        # Finds out whether a worker can show calls their files at the absolute paths.
+        self._calls.workers()
         self._calls.files = files
         self._has_directory = files.has_directory
-        self._job["NEEDS"].append(files.need)
         if files.has_inputs:
             self._variables["MUTIRAO_HAS_INPUTS"] = "1"
 
@@ -400,7 +399,7 @@ class Executor(concurrent.futures.Executor):
 
     def _choose_wheels(self, packages: list[str], requirements: Path | None) -> list[Path]:
         """Returns those that have to travel, and notes what they need of a worker."""
-        build = _platforms.build_for(_packages.PYTHON, self._calls.workers)
+        build = "t" if "free-threading" in sys.version else ""
         self._version = _packages.VERSION + build
         self._calls.python_needs = self._environment.needs if self._environment else [_packages.PYTHON + build]
         if not packages and requirements is None:
@@ -491,7 +490,6 @@ class Executor(concurrent.futures.Executor):
                 uploaded = self._uploads.set_with(files)
                 setup = self._uploads.setup
                 private = self._private.present()
-            # A confined worker of 0.4.0 finds the directory only at the start of a tuple with at most three members.
             directory = _directory()
             home = os.path.dirname(self._calls.home.root) or directory
             terms = None if self._calls.is_local else self._mark_of(home), self._has_directory, None

@@ -305,7 +305,7 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         if not has_other_path(INITIAL_VARIABLES.get("PATH", ""), os.environ.get("PATH", "")):
             changed.discard("PATH")
         step.private_variables.update(self.workflow.envvars, self.workflow.remote_execution_settings.envvars)
-        step.private_variables.update(changed.difference(self._lab.bridge.not_inherited or ()))
+        step.private_variables.update(changed.difference(self._lab.bridge.not_inherited))
         if "PATH" in step.private_variables and step.environment:
             raise UnusableSoftware("it uses programs of this machine in addition to its environment")
         if step.private_variables and self._lab.uses_neighbours:
@@ -343,11 +343,6 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
             reason = f"it exceeded its runtime of {step.seconds // 60} min"
         elif result.get("EXIT") and is_quick and not rule.is_faulty:
             raise _FailedElsewhere(f"it failed on a worker; `mutirao job show {answer['JOB_ID']}` has the details")
-        elif not returned.has_ended and answer["STATUS"] == "NOK" and step.placement.reserves_memory:
-            stated = _resources.stated_memory(job)
-            if stated and (self._lab.peak_mebibytes(answer) or 0) * 2**20 >= stated:
-                attempts.starts += 1
-                raise Misplaced(f"it failed on a worker: {reason}", {"reserves_memory": False})
         self._privacy.returned |= returned.install(lambda files: self._lab.install(answer, files))
         self._lab.show_output(answer, step)
         if not returned.has_succeeded:

@@ -104,7 +104,7 @@ class Lab:
             "PARAMS": params,
             "BATCH": self.batch,
             "ROW": {"N": job.jobid, "INPUTS": {**job.wildcards_dict, "rule": job.rule.name}},
-            "NEEDS": [PLATFORM, "mutirao-datasets", *([PYTHON] if step.uses_python else [])],
+            "NEEDS": [PLATFORM, *([PYTHON] if step.uses_python else [])],
             "LOCAL": self._settings.local or bool(needs_lab),
             "LAB_ONLY": step.stays_in_lab or not self.uses_neighbours,
             "TIMEOUT_MS": 365 * _DAY_MS,
@@ -134,12 +134,12 @@ class Lab:
         return {**answer, "IS_TRUSTED": request["LOCAL"] or request["LAB_ONLY"] or is_own}
 
     def _add_variables(self, request: Fields, names: frozenset[str]) -> None:
-        if withheld := names.intersection(self.bridge.not_inherited or ()):
+        if withheld := names.intersection(self.bridge.not_inherited):
             raise RunsHere(f"it uses ${min(withheld)}, which is specific to this machine")
         if names:
             text = base64.b64encode(os.fsencode("".join(f"{name}={os.environ[name]}\0" for name in names))).decode()
             stored = self._once(text, lambda: self._ask({"TASK": "INHERIT", "VARIABLES": text, "STORE": True}))
-            request.update(VARIABLES=stored["SET"], LOCAL=True, NEEDS=[*request["NEEDS"], "mutirao-inherit-env"])
+            request.update(VARIABLES=stored["SET"], LOCAL=True)
             request["PARAMS"]["inherited"] = stored["DIGEST"]
 
     def _add_files(self, request: Fields, job: Any, step: Step, probes: list[str]) -> None:
@@ -198,7 +198,7 @@ class Lab:
     def _submit(self, request: Fields, job: Any, step: Step) -> Fields:
         key = secrets.token_hex(16)
         slots = max(job.threads, 1)
-        stated = stated_memory(job) if step.placement.reserves_memory else 0
+        stated = stated_memory(job)
         memory = self._max_memory.get((slots, stated), stated)
         amounts = {"SLOTS": slots, "MEMORY": memory} if memory > 0 else {"SLOTS": slots}
         answer = self.bridge.ask({**request, "ID": key, "KEY": key, **amounts})

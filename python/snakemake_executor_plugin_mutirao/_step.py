@@ -49,8 +49,6 @@ class Placement:
     may_trace: bool = True
     # Whether a worker needs the names even in crowded directories, to lay its tripwires.
     lists_everything: bool = False
-    # A worker of release 0.5.0 kills a command that exceeds its reservation.
-    reserves_memory: bool = True
 
 
 @dataclass

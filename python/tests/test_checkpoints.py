@@ -11,7 +11,6 @@ from pathlib import Path
 import joblib
 import mutirao
 import pytest
-from mutirao._cluster import _checkpoints
 from nodes import PATIENCE, until
 from test_labs import labs  # noqa: F401
 from test_labs import pytestmark as in_a_sandbox
@@ -236,12 +235,9 @@ def test_a_call_that_a_neighbour_preempts_resumes_at_home(labs, nodes, program, 
         assert call.result() == ("1", "home")
 
 
-def test_options_that_cannot_work_are_refused(cluster, monkeypatch):
+def test_options_that_cannot_work_are_refused(cluster):
     for wrong in ["", ".", "/tmp/state", "../state", "a\nb", "a" * 251]:
         with pytest.raises(ValueError, match="inside the call's own directory"):
             mutirao.Executor(checkpoint=[wrong])
     with pytest.raises(ValueError, match="stop_within"):
         mutirao.Executor(stop_within=0)
-    monkeypatch.setattr(_checkpoints, "NEED", "mutirao-of-a-later-release")
-    with pytest.raises(mutirao.NoWorkerError, match="too old for checkpoint="):
-        mutirao.Executor(checkpoint="state")

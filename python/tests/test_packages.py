@@ -139,12 +139,6 @@ def test_a_compiled_file_of_an_own_package_keeps_calls_on_its_platform(nodes, mo
             assert set(pool.map(importlib.import_module("speedy").place, range(10), timeout=60)) == {expected}
 
 
-@pytest.mark.parametrize(("names", "build"), [([], "t"), (["python3-14"], ""), (["python3-14", "python3-14t"], "t")])
-def test_a_free_threaded_caller_prefers_its_like(names: list[str], build: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "version", "3.14.0 free-threading build")
-    assert _platforms.build_for("python3-14", lambda: [{"HAS": {"NAMED": names}}]) == build
-
-
 def test_a_namespace_is_complete_if_python_has_two_library_directories(tmp_path: Path, monkeypatch) -> None:
     wheels = [Path(wheel("index", name)) for name in ("pure", "compiled")]
     for path in wheels:

@@ -3,15 +3,6 @@
 import mutirao
 import pytest
 import test_labs
-from mutirao._worker import _sandbox
-
-
-def test_the_word_of_the_worker_counts_and_only_an_older_worker_is_judged_by_the_home():
-    at_home = {"HOME": "/a", "RESIDENT_DIR": "/a"}
-    elsewhere = {"HOME": "/b", "RESIDENT_DIR": "/a"}
-    assert _sandbox.is_confined({**elsewhere, "JOB_CONFINED": "1"})
-    assert not _sandbox.is_confined({**at_home, "JOB_CONFINED": "0"})
-    assert [_sandbox.is_confined(variables) for variables in (at_home, elsewhere, {})] == [True, False, False]
 
 
 @pytest.mark.parametrize("is_confined", [False, pytest.param(True, marks=test_labs.pytestmark)])

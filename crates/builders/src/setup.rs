@@ -23,6 +23,7 @@ use mutirao_store::group::GroupStore;
 use mutirao_store::jobs::{JobStore, Recovered};
 use mutirao_store::{Owner, SealError, StateDir, StateError, Writer, default_base};
 use mutirao_wire::needs::WorkerResources;
+use mutirao_wire::software::ShellFeatures;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Address, AddressError, Dialect, DialectMemory, Durability, Role, ServerId, TargetError};
 use uuid::Uuid;
@@ -318,7 +319,7 @@ impl Setup {
             let slots = if protocols.is_lab { mutirao_wire::MAX_SLOTS } else { worker.slots };
             services.threads = services.threads.max(slots as usize + CALL_THREADS).min(4096);
             if services.allow_exec {
-                add_capabilities(&mut protocols.resources, &services.services);
+                add_software(&mut protocols.resources, &services.services);
             }
         }
         if dir.is_none() {
@@ -367,24 +368,13 @@ impl Setup {
     }
 }
 
-/// Adds to `resources` the capabilities that a worker advertises if it runs commands, such as its Python versions.
-pub fn add_capabilities(resources: &mut WorkerResources, services: &[Box<dyn mutirao_service::Service>]) {
-    use mutirao_wire::{checkpoint, conda, datasets, project, setup, terminal};
-
-    let software = [mutirao_service::pythons::names(), mutirao_service::platform::names()].concat();
-    let capabilities = services.iter().flat_map(|service| service.capabilities());
-    let (own_path, older): (Vec<_>, Vec<_>) = capabilities.partition(|name| name == project::NEED_OWN_PATH);
-    // The newest names come last, so that a full list keeps what it had in earlier releases.
-    let mut names = vec![setup::NEED];
-    names.extend(software.iter().map(String::as_str));
-    names.extend([setup::NEED_ONCE, checkpoint::NEED_PATHS, datasets::NEED, setup::NEED_OUTPUTS, terminal::NEED]);
-    if cfg!(unix) {
-        names.extend([conda::NEED, conda::NEED_PYTHON_PARTS]);
-    }
-    names.extend(older.iter().map(String::as_str));
-    names.extend([checkpoint::NEED_RESIDENT, project::NEED]);
-    names.extend(own_path.iter().map(String::as_str));
-    for name in names {
+/// Adds to `resources` what a worker reports if it runs commands: its Python versions, its platform and the features of
+/// its `shell` service.
+pub fn add_software(resources: &mut WorkerResources, services: &[Box<dyn mutirao_service::Service>]) {
+    // The executor adds a plain `shell` if none is configured.
+    let plain = || ShellFeatures { conda: cfg!(unix), ..ShellFeatures::default() };
+    resources.shell = Some(services.iter().find_map(|service| service.shell_features()).unwrap_or_else(plain));
+    for name in [mutirao_service::platform::names(), mutirao_service::pythons::names()].iter().flatten() {
         // The name is skipped if `--has` already lists it, or if that list is full.
         let _: Result<(), _> = resources.named.add(name);
     }

@@ -1,7 +1,6 @@
 //! Finds out which workers can show a job its project at the project's own path.
 
 use mutirao_auth::AnyClaims;
-use mutirao_wire::project::NEED_OWN_PATH;
 
 use crate::connection::Connection;
 use crate::question::command_workers;
@@ -9,8 +8,8 @@ use crate::question::command_workers;
 /// The names of a master's own workers that run commands, each with whether it offers the own path. `None` if the master
 /// does not tell. A worker that has not reported its software yet is left out.
 pub fn workers_by_own_path(connection: &Connection) -> Option<Vec<(String, bool)>> {
-    let reported = command_workers(connection)?.into_iter().filter(|(_, names)| !names.is_empty());
-    Some(reported.map(|(worker, names)| (worker, names.iter().any(|name| name == NEED_OWN_PATH))).collect())
+    let workers = command_workers(connection)?.into_iter();
+    Some(workers.filter_map(|(worker, resources)| Some((worker, resources.shell?.own_path))).collect())
 }
 
 /// Whether some worker can give this user's jobs their own path. `None` if that is unknown, or there are no workers. The

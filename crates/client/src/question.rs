@@ -193,9 +193,9 @@ pub fn list_workers(channel: &mut dyn RequestChannel) -> Result<WithLines<Vec<Wo
     Ok((lines, pages.into_iter().flat_map(|page| page.workers).collect()))
 }
 
-/// The names of a master's own workers that run commands, each with its named resources. `None` if the master does not
-/// tell.
-pub(crate) fn command_workers(master: &Connection) -> Option<Vec<(String, Vec<String>)>> {
+/// The names of a master's own workers that run commands, each with its resources, which are empty if it has reported
+/// none. `None` if the master does not tell.
+pub(crate) fn command_workers(master: &Connection) -> Option<Vec<(String, mutirao_wire::needs::WorkerResources)>> {
     let (lines, workers) = list_workers(&mut master.duplicate()).ok()?;
     let resources = Vec::from_iter(lines.iter().flat_map(|line| ListedResources::from_line(line)));
     if resources.len() != workers.len() {
@@ -203,9 +203,8 @@ pub(crate) fn command_workers(master: &Connection) -> Option<Vec<(String, Vec<St
     }
     let mut found = Vec::new();
     for (worker, resources) in workers.into_iter().zip(resources) {
-        let names = resources.as_ref().map_or(&[][..], |resources| resources.named.all());
         if worker.owner.is_none() && worker.services.iter().any(|name| name.as_str() == "shell") {
-            found.push((worker.name, names.iter().map(|(name, _)| name.as_str().to_owned()).collect()));
+            found.push((worker.name, resources.unwrap_or_default()));
         }
     }
     Some(found)

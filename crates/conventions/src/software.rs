@@ -1,11 +1,11 @@
 //! Decides whether a worker's software suits a job, and explains a mismatch.
 
-use mutirao_wire::command::{CommandSpec, may_be_resident};
+use mutirao_wire::command::{CommandSpec, ImpliedNeeds, UnmetNeed, may_be_resident};
 use mutirao_wire::conda::GLIBC;
-use mutirao_wire::needs::{INTERNAL_PREFIX, WorkerResources};
+use mutirao_wire::needs::WorkerResources;
 use mutirao_wire::setup::PYTHON_PREFIX;
-use mutirao_wire::software::{CIRCLES_PYTHON, GUESTS_PYTHON, RUNS_PYTHON, is_platform};
-use mutirao_wire::{Json, Needs, checkpoint, project, shell};
+use mutirao_wire::software::is_platform;
+use mutirao_wire::{Json, Needs, shell};
 
 /// The mismatch message for a worker or master whose release lacks a required feature.
 pub const TOO_OLD: &str = "an outdated release of mutirao";
@@ -25,27 +25,19 @@ pub fn is_later_glibc(name: &str, needed: &str) -> bool {
     minor(name).zip(minor(needed)).is_some_and(|(own, needed)| own > needed)
 }
 
-/// Whether the job requires a named resource that depends on a worker's software.
+/// Whether the job requires something of a worker's software.
 pub fn is_needed(needs: &Needs) -> bool {
     let mut names = needs.named().iter().map(|(name, _)| name.as_str());
-    names.any(|name| {
-        is_platform(name) || [GLIBC, PYTHON_PREFIX, INTERNAL_PREFIX].iter().any(|start| name.starts_with(start))
-    })
+    needs.implied() != ImpliedNeeds::default()
+        || names.any(|name| is_platform(name) || [GLIBC, PYTHON_PREFIX].iter().any(|start| name.starts_with(start)))
 }
 
 /// Describes how a worker's software differs from what a job needs, such as `Python 3.11 instead of 3.13`. `None` if
 /// nothing is missing.
 pub fn mismatch(resources: Option<&WorkerResources>, needs: &Needs) -> Option<String> {
-    let Some(resources) = resources else { return is_needed(needs).then(|| TOO_OLD.to_owned()) };
+    let Some(resources) = resources else { return is_needed(needs).then(|| "not reported any software".to_owned()) };
     let names = || resources.named.all().iter().map(|(name, _)| name.as_str());
-    let has = |needed: &str| match needed {
-        checkpoint::NEED => resources.checkpoints,
-        // GPUs meet this need, not software. A worker is outdated only if it has some and does not describe them.
-        mutirao_wire::preemption::NEED => {
-            !resources.gpus.is_empty() || names().all(|name| name != mutirao_wire::gpus::GPU)
-        }
-        _ => names().any(|name| name == needed || is_later_glibc(name, needed)),
-    };
+    let has = |needed: &str| names().any(|name| name == needed || is_later_glibc(name, needed));
     let lacking = || needs.named().iter().map(|(name, _)| name.as_str()).filter(|name| !has(name));
     let other_version = |start: &str, software: &str, major: u32, more: &str| {
         let needed = lacking().find_map(|name| name.strip_prefix(start))?;
@@ -58,28 +50,27 @@ pub fn mismatch(resources: Option<&WorkerResources>, needs: &Needs) -> Option<St
     if let Some((own, needed)) = names().find(|name| is_platform(name)).zip(lacking().find(|name| is_platform(name))) {
         return Some(format!("the platform {own} instead of {needed}"));
     }
-    if has(project::NEED) && lacking().any(|name| name == project::NEED_OWN_PATH) {
-        return Some(format!("no way to show the project at its own path, which the job names; {OWN_PATH_REMEDY}"));
+    match needs.implied().unmet_by(resources) {
+        Some(UnmetNeed::Shell) => Some("no built-in `shell` service".to_owned()),
+        Some(UnmetNeed::Conda) => Some("no way to install environments, which needs Linux or macOS".to_owned()),
+        Some(UnmetNeed::OwnPath) => {
+            Some(format!("no way to show the project at its own path, which the job names; {OWN_PATH_REMEDY}"))
+        }
+        Some(UnmetNeed::Checkpoints) => Some("no support for checkpoints".to_owned()),
+        None => other_version(PYTHON_PREFIX, "Python", 3, "").or_else(|| other_version(GLIBC, "glibc", 2, " or later")),
     }
-    // A missing internal resource means that the worker runs an earlier release. Check this before glibc, because those
-    // releases do not report their glibc version.
-    if lacking().any(|name| name.starts_with(INTERNAL_PREFIX)) {
-        return Some(TOO_OLD.to_owned());
-    }
-    other_version(PYTHON_PREFIX, "Python", 3, "").or_else(|| other_version(GLIBC, "glibc", 2, " or later"))
 }
 
-/// The version that `python3` runs on a worker, such as `3.11`. `None` for earlier releases, which do not report it.
+/// The version that `python3` runs on a worker, such as `3.11`. `None` if it reports none.
 pub fn default_python(resources: &WorkerResources, is_sandboxed: bool) -> Option<String> {
-    let minor = |start: &str| resources.named.all().iter().find_map(|(name, _)| name.as_str().strip_prefix(start));
-    let guest_version = if is_sandboxed { minor(GUESTS_PYTHON) } else { None };
-    Some(format!("3.{}", guest_version.or_else(|| minor(RUNS_PYTHON))?))
+    let shell = resources.shell.as_ref()?;
+    let guest_version = if is_sandboxed { shell.guest_python.as_ref() } else { None };
+    guest_version.or(shell.python.as_ref()).cloned()
 }
 
 /// Like [`default_python`], for a guest job that comes from a circle that the worker does not trust.
 pub fn default_python_for_circles(resources: &WorkerResources) -> Option<String> {
-    let minor = resources.named.all().iter().find_map(|(name, _)| name.as_str().strip_prefix(CIRCLES_PYTHON));
-    minor.map(|minor| format!("3.{minor}")).or_else(|| default_python(resources, true))
+    resources.shell.as_ref()?.circle_python.clone().or_else(|| default_python(resources, true))
 }
 
 /// Whether a command or its setup runs the Python on the worker's `PATH`. Script files are not inspected.
@@ -102,14 +93,12 @@ mod tests {
 
     #[test]
     fn the_most_basic_difference_of_a_worker_is_named() {
-        let conda = "mutirao-conda linux-x86_64 glibc-2-28";
+        let conda = "linux-x86_64 glibc-2-28";
         for (has, needs, expected) in [
-            ("mutirao-conda linux-x86_64 glibc-2-100", conda, None),
-            ("mutirao-conda linux-x86_64 glibc-2-9", conda, Some("glibc 2.9 instead of 2.28 or later")),
-            ("mutirao-conda linux-x86_64", conda, Some("no glibc 2.28 or later")),
+            ("linux-x86_64 glibc-2-100", conda, None),
+            ("linux-x86_64 glibc-2-9", conda, Some("glibc 2.9 instead of 2.28 or later")),
+            ("linux-x86_64", conda, Some("no glibc 2.28 or later")),
             ("macos-aarch64", conda, Some("the platform macos-aarch64 instead of linux-x86_64")),
-            ("linux-x86_64", conda, Some(TOO_OLD)),
-            ("linux-x86_64", project::NEED_OWN_PATH, Some(TOO_OLD)),
             ("python3-14", "python3-14t", Some("Python 3.14 instead of 3.14t")),
             ("python3-14", "python3-14 gpu", None),
         ] {
@@ -118,6 +107,19 @@ mod tests {
             let needs = Needs::default().with_named(needs.split(' ')).unwrap();
             assert_eq!(mismatch(Some(&resources), &needs).as_deref(), expected, "{has}");
         }
+    }
+
+    #[test]
+    fn what_a_command_implies_is_named_if_a_worker_lacks_it() {
+        let lacked = |shell, params| {
+            let needs = Needs::for_job(&mutirao_wire::Submit::to("shell.run", &params).unwrap(), None);
+            mismatch(Some(&WorkerResources { shell, ..WorkerResources::default() }), &needs).unwrap_or_default()
+        };
+        let shell = || Some(mutirao_wire::software::ShellFeatures::default());
+        assert_eq!(lacked(None, json!({"setup": {}})), "no built-in `shell` service");
+        assert_eq!(lacked(shell(), json!({"setup": {}})), "");
+        assert!(lacked(shell(), json!({"conda": {}})).starts_with("no way to install environments"));
+        assert!(lacked(shell(), json!({"project": {"needs_own_path": true}})).ends_with(OWN_PATH_REMEDY));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::setup::{PYTHON_PREFIX, PYTHONS_FOUND, describes_python};
 use mutirao_wire::software::SoftwareAdvice;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Needs, ServerId, conda, is_shell, quote};
+use mutirao_wire::{Needs, ServerId, is_shell, quote};
 
 use crate::borrowed_slots::queue_info_of;
 use crate::matching::{Constraints, Matcher};
@@ -65,8 +65,8 @@ pub fn software_mismatches<'f>(farm: &'f Farm, needs: &Needs) -> SortedMap<Strin
     let mut mismatches: SortedMap<String, Vec<&str>> = SortedMap::new();
     for worker in farm.workers() {
         let runs_commands = worker.offer("shell").is_some();
-        // A worker that supports checkpoints is recent enough to report its software, but does so only after its first
-        // message. If its list is still empty, skip it.
+        // Our own workers, which all support checkpoints, report their software only after their first message. Skip
+        // one whose list is still empty.
         let is_unreported =
             worker.resources().is_some_and(|resources| resources.checkpoints && resources.named.all().is_empty());
         if runs_commands
@@ -82,7 +82,7 @@ pub fn software_mismatches<'f>(farm: &'f Farm, needs: &Needs) -> SortedMap<Strin
 /// Whether a Python version is the only software in `needs` that a worker lacks.
 fn lacks_only_python(worker: &FarmWorker, needs: &Needs) -> bool {
     let others = needs.named().iter().map(|(name, _)| name.as_str()).filter(|name| !name.starts_with(PYTHON_PREFIX));
-    Needs::default().with_named(others).is_ok_and(|others| mismatch(worker.resources(), &others).is_none())
+    needs.clone().with_named(others).is_ok_and(|others| mismatch(worker.resources(), &others).is_none())
 }
 
 /// The cause code for a job whose `needs` no worker meets, and a suffix for the message. The suffix lists the workers'
@@ -275,7 +275,7 @@ impl<'a> Matcher<'a> {
         let fetches = self.queue.fetches().filter(|(_, job, _)| job.class().workload() == class.workload());
         let waits = fetches.filter_map(|(_, job, fetch)| Some((job.assigned(now)?, fetch.is_preparing)));
         let ((worker, waited), is_preparing) = waits.max_by_key(|((_, waited), _)| *waited)?;
-        if waited < INSTALL_NOTICE_DELAY || !needs.has_name(conda::NEED) && !needs_python(needs) {
+        if waited < INSTALL_NOTICE_DELAY || !needs.implied().conda && !needs_python(needs) {
             return None;
         }
         let name = match slots.and_then(|slots| slots.names_of(worker)) {

@@ -122,10 +122,10 @@ pub trait Service: Send + Sync + 'static {
     #[doc(hidden)]
     fn end_idle_processes(&self) {}
 
-    /// The capability names that a worker advertises because it has this service.
+    /// What the built-in `shell` service can do on this machine. `None` for all other services.
     #[doc(hidden)]
-    fn capabilities(&self) -> Vec<String> {
-        Vec::new()
+    fn shell_features(&self) -> Option<mutirao_wire::software::ShellFeatures> {
+        None
     }
 }
 

@@ -14,7 +14,6 @@ use std::{env, fs, thread};
 use mutirao_process::sandbox::SandboxPolicy;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::setup::PYTHON_PREFIX;
-use mutirao_wire::software::{CIRCLES_PYTHON, GUESTS_PYTHON, RUNS_PYTHON};
 
 /// The oldest Python 3 minor version that the `mutirao` package supports.
 const OLDEST_MINOR: u32 = 9;
@@ -60,37 +59,34 @@ fn installations_in(parent: &Path) -> Vec<PathBuf> {
     dirs.into_iter().filter(|dir| version_by_name(&dir.join("python3")).is_some()).collect()
 }
 
-/// The Python capabilities that a worker advertises, such as `python3-11` and `python3-14t`.
+/// The named resources that a worker advertises, such as `python3-11` and `python3-14t`.
 pub fn names() -> Vec<String> {
     let versions = SortedSet::from_iter(INTERPRETERS.iter().map(|(minor, _)| *minor));
     versions.iter().map(|(number, kind)| format!("{PYTHON_PREFIX}{number}{kind}")).collect()
 }
 
-/// The capability names that advertise the version of the default `python3` for local commands, for guests and for jobs
-/// from the circle. These can differ, because each has its own sandbox policy.
-pub(super) fn default_python_names(
+/// The version of the default `python3`, such as `3.11`, for local commands, for guests and for jobs from the circle. These
+/// can differ, because each has its own sandbox policy. One is `None` if it is the same program as the one before.
+pub(super) fn default_versions(
     own: Option<&SandboxPolicy>,
     guests: Option<&SandboxPolicy>,
     circles: Option<&SandboxPolicy>,
-) -> Vec<String> {
+) -> [Option<String>; 3] {
     let path = env::var_os("PATH").unwrap_or_default();
     let first = |policy: Option<&SandboxPolicy>| {
         let dirs = env::split_paths(&path).chain(policy.map(|_| "/usr/bin".into()));
         let mut programs = dirs.map(|dir| default_python_in(&dir));
         programs.find(|program| program.is_file() && policy.is_none_or(|policy| policy.allows_run(program)))
     };
-    let name = |start: &str, program: PathBuf| {
+    let version = |program: PathBuf| {
         let (number, kind) = version_by_name(&program).or_else(|| Some(probe(&program)?.0))?;
-        Some(format!("{start}{number}{kind}"))
+        Some(format!("3.{number}{kind}"))
     };
     let own = first(own);
     let guests = first(guests);
     let circles = first(circles).filter(|program| Some(program) != guests.as_ref());
     let guests = guests.filter(|program| Some(program) != own.as_ref());
-    [(RUNS_PYTHON, own), (GUESTS_PYTHON, guests), (CIRCLES_PYTHON, circles)]
-        .into_iter()
-        .filter_map(|(start, program)| name(start, program?))
-        .collect()
+    [own, guests, circles].map(|program| program.and_then(version))
 }
 
 fn default_python_in(dir: &Path) -> PathBuf {

@@ -102,20 +102,11 @@ impl<'a> FreeResources<'a> {
     /// `None` if the worker lacks the resource.
     pub fn demands<'n>(&self, needs: &'n Needs) -> impl Iterator<Item = Option<(usize, u32)>> + use<'a, 'n> {
         let offered = self.total.map_or(&[][..], |resources| resources.named.all());
-        let has_checkpoints = self.total.is_some_and(|resources| resources.checkpoints);
         let has_cards = self.gpus.are_described();
         needs.named().iter().map(move |(name, count)| {
-            if has_cards
-                && (name.as_str() == GPU
-                    || name.as_str() == mutirao_wire::preemption::NEED && needs.gpu_memory().is_some())
-            {
-                // These needs are accounted for per GPU.
+            if has_cards && name.as_str() == GPU {
+                // This need is accounted for per GPU. With an amount of 0, the index does not matter.
                 return Some((0, 0));
-            }
-            if name.as_str() == mutirao_wire::checkpoint::NEED {
-                // Checkpoint support is not in the worker's list and is not consumed. Return an amount of 0, for which
-                // the index does not matter.
-                return has_checkpoints.then_some((0, 0));
             }
             let at = offered.iter().position(|(own, _)| own == name);
             let at = at.or_else(|| offered.iter().position(|(own, _)| is_later_glibc(own.as_str(), name.as_str())))?;
@@ -126,6 +117,7 @@ impl<'a> FreeResources<'a> {
     fn has_named(&self, needs: &Needs) -> bool {
         self.demands(needs).all(|demand| demand.is_some_and(|(at, count)| count <= self.named[at]))
             && self.gpus.fits(needs)
+            && self.total.is_none_or(|resources| needs.implied().unmet_by(resources).is_none())
     }
 
     fn has_memory(&self, needs: &Needs) -> bool {
@@ -219,17 +211,19 @@ mod tests {
 
     #[test]
     fn a_checkpointing_job_takes_one_slot_of_a_supporting_worker() {
-        let needs = Needs::default().with_name(mutirao_wire::checkpoint::NEED).unwrap();
-        let older = worker_resources(1, &["gpu=1"]);
-        let newer = WorkerResources { checkpoints: true, ..older.clone() };
+        let mut options = mutirao_wire::JobOptions::default();
+        options.checkpoint = Some("state".to_owned());
+        let needs = Needs::for_job(&mutirao_wire::Submit::to("a.b", &Default::default()).unwrap(), Some(&options));
+        let other = worker_resources(1, &["gpu=1"]);
+        let supporting = WorkerResources { checkpoints: true, ..other.clone() };
         assert!(
             !needs.is_large()
                 && !FreeResources::new(1, None).fits(&needs)
-                && !FreeResources::new(1, Some(&older)).fits(&needs)
+                && !FreeResources::new(1, Some(&other)).fits(&needs)
         );
-        let mut remaining = FreeResources::new(2, Some(&newer));
+        let mut remaining = FreeResources::new(2, Some(&supporting));
         remaining.take(&needs);
-        assert!(remaining.fits(&needs) && remaining.free_resources() == Some(newer.clone()));
+        assert!(remaining.fits(&needs) && remaining.free_resources() == Some(supporting.clone()));
     }
 
     #[test]

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use mutirao_wire::command::CommandSummary;
+use mutirao_wire::command::{CommandSummary, may_have_setup};
 use mutirao_wire::time_left::{TimeLeft, TimeLimitLosses};
-use mutirao_wire::{JobOptions, Json, MAX_JOB_TIME, setup, time};
+use mutirao_wire::{JobOptions, Json, MAX_JOB_TIME, time};
 
 /// A job *outlasts* a worker if it runs for at least half of the worker's time limit and is then interrupted by that
 /// limit. After this has happened this many times, the job no longer starts on workers with a time limit.
@@ -35,7 +35,7 @@ impl TimeRequirement {
         if options.is_some_and(|options| options.checkpoint.is_some()) {
             return TimeRequirement::default();
         }
-        if options.is_some_and(|options| options.needs.has_name(setup::NEED)) {
+        if may_have_setup(params) {
             limit = CommandSummary::of(params).time_limit.unwrap_or(limit).min(limit);
         }
         // Round the limit up to a coarse step. Each distinct requirement gets its own ready queue, so there should be

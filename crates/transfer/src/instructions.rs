@@ -85,9 +85,7 @@ impl Transfers<'_> {
             max_bytes: self.files.shared.sets.max_bytes,
             after: view.after_of(&job.job_id).is_some(),
             next: successor_on.is_none() && view.has_own_inputs(&job.job_id),
-            preparing: [mutirao_wire::setup::NEED, mutirao_wire::conda::NEED]
-                .iter()
-                .any(|name| options.needs.has_name(name)),
+            preparing: mutirao_wire::command::ImpliedNeeds::of_command(&order.params).setup,
             traffic: true,
             checkpoint: options.checkpoint.clone(),
             stop_within_ms: time_after_term.map(|time| time.as_millis() as u64),

@@ -51,6 +51,7 @@ impl WorkerMachine {
                 if let Some(own) = &mut self.jobs.reservations.resources {
                     own.memory = resources.memory;
                     own.named = resources.named;
+                    own.shell = resources.shell;
                     own.lend_slots = resources.lend_slots;
                     own.trusted_circles = resources.trusted_circles;
                     own.are_gpus_detected = resources.are_gpus_detected;

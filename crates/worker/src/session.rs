@@ -284,7 +284,7 @@ impl WorkerMachine {
     }
 
     /// Sends ALIVE. If `services` is `None`, the native-only fields are omitted.
-    fn send_alive(&mut self, link: LinkId, mut services: Option<Vec<ServiceOffer>>, now: Time) {
+    fn send_alive(&mut self, link: LinkId, services: Option<Vec<ServiceOffer>>, now: Time) {
         if self.piggybacks() {
             return self.send(link, Piggyback::Heartbeat(self.server_id.clone()).into());
         }
@@ -301,8 +301,9 @@ impl WorkerMachine {
         }
         let capacity = self.jobs.reservations.free_for_jobs(self.jobs.slots);
         let mut slots = if self.refuses_jobs() { 0 } else { capacity.slots() };
-        if let Some((services, mut resources)) = services.as_mut().zip(capacity.free_resources()) {
-            self.report_gpus(&mut resources);
+        let mut resources = services.as_ref().and_then(|_| capacity.free_resources()).map(Box::new);
+        if let Some(resources) = &mut resources {
+            self.report_gpus(resources);
             let is_native = self.is_native_owner() || self.native_link().is_some();
             let is_partial = !is_native && resources.shorten(FIRST_RESOURCES_BYTES);
             if is_partial && let Some(session) = self.session_mut() {
@@ -316,12 +317,12 @@ impl WorkerMachine {
                 resources.is_only_limited = true;
             }
             resources.time = self.time_left(now);
-            services.push(resources.as_offer());
         }
         let here = self.session().map(|session| &session.address);
         let native = services.map(|services| NativeWorker {
             name: self.name.clone(),
             slots,
+            resources,
             services,
             jobs,
             epoch: self.ownership.epoch,

@@ -827,11 +827,11 @@ fn the_first_alive_fits_one_read_and_the_rest_follows_the_welcome() {
 #[test]
 fn many_named_resources_are_sent_only_after_the_welcome() {
     let names: Vec<String> = (0..20).map(|nth| format!("python3-{nth}=1")).collect();
-    let has = serde_json::json!({"MEMORY": 1024, "NAMED": names, "CHECKPOINTS": true});
+    let has = serde_json::json!({"MEMORY": 1024, "NAMED": names, "SHELL": {"CONDA": true}, "CHECKPOINTS": true});
     let line = serde_json::json!({"WORKER": "ALIVE", "WORKER_UUID": "W", "SLOTS": 1, "SERVICES": [], "HAS": has});
     let resources_in = |body: &Body| {
         let Body::WorkerAlive(alive) = body else { panic!("{body:?}") };
-        alive.native.clone().unwrap().take_resources().unwrap()
+        *alive.native.clone().unwrap().resources.unwrap()
     };
     let resources = resources_in(&decode(line.to_string().as_bytes()).unwrap().body);
     let mut harness = WorkerHarness::new(&[1]);
@@ -839,7 +839,7 @@ fn many_named_resources_are_sent_only_after_the_welcome() {
     let link = harness.open();
     assert_eq!(
         resources_in(&harness.sent()[0]),
-        needs::WorkerResources { named: Default::default(), ..resources.clone() }
+        needs::WorkerResources { named: Default::default(), shell: None, ..resources.clone() }
     );
     harness.deliver(link, welcome("M1", Vec::new()));
     assert_eq!(resources_in(&harness.sent()[0]), resources);

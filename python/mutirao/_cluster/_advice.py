@@ -48,7 +48,7 @@ class Advisor:
     def follow(self, job: Fields, has_wheels: bool) -> None:
         """Takes a call that is being sent."""
         self._key = job["KEY"]
-        self._installs = has_wheels or "mutirao-conda" in job.get("NEEDS", ())
+        self._installs = has_wheels or "conda" in job["PARAMS"]
 
     def ask(self, is_last: bool) -> None:
         """Does not wait for the answer. `is_last`: no call is open, so that one more question is enough."""

@@ -70,8 +70,8 @@ class Bridge:
             first = self._start([], self.local.variables)
         if first.get("EVENT") != "READY":
             raise ClusterError(f"{with_keywords(first.get('DETAIL') or self._last_words())}; nothing was submitted")
-        # The variables of this program that `--inherit-env` leaves out. An older program does not say.
-        self.not_inherited: list[str] | None = first.get("NOT_INHERITED")
+        # The variables of this program that `--inherit-env` leaves out.
+        self.not_inherited: list[str] = first["NOT_INHERITED"]
         # The umask that this program's jobs get. None on Windows.
         self.umask: int | None = first.get("UMASK")
         self._reader = threading.Thread(target=self._read, name="mutirao", daemon=True)

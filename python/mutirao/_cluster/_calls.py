@@ -174,8 +174,8 @@ class Calls:
 
     def workers(self) -> list[Fields]:
         workers = self.bridge.workers()
-        names = {name for worker in workers for name in worker.get("HAS", {}).get("NAMED", [])}
-        self.has_own_path = _own_path.OWN_PATH in names if "mutirao-setup" in names else None
+        shells = [worker["HAS"]["SHELL"] for worker in workers if "SHELL" in worker.get("HAS", {})]
+        self.has_own_path = any(shell.get("OWN_PATH") for shell in shells) if shells else None
         return workers
 
     def own_slots(self) -> int:
@@ -239,7 +239,7 @@ class Calls:
         """For a call that has used the absolute path of one of its files."""
         with self._lock:
             job = call.job
-            is_new = job and _own_path.OWN_PATH not in job["NEEDS"] and call.plain_job is None
+            is_new = job and not _own_path.is_at_own_path(job) and call.plain_job is None
             if is_new and self.has_own_path is not False and job.get("ATTEMPTS") != 1:
                 self._change_key(call)
                 return self._send_to_own_path(call, job, otherwise)

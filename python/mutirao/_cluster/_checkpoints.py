@@ -10,9 +10,6 @@ from pathlib import PurePath
 from .._console import note
 from ._bridge import Bridge, Fields
 
-# What a worker must have. It implies `mutirao-resident-outputs`.
-NEED = "mutirao-resident-checkpoints"
-
 # The directory of a call among the files of its job.
 WORK = "work/"
 

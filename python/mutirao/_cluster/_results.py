@@ -143,7 +143,7 @@ def outcome_of(job: Fields, answer: Answer, trusted: Collection[str]) -> tuple[A
             advice = "pass packages= to send your versions of pandas and pyarrow, or neighbours=False"
             return None, UntrustedResultError(f"the result of job {job['JOB_ID']} holds {what}; {advice}")
         if not is_known:
-            advice = "its master does not report which lab ran the job; upgrade that master, or return plain data"
+            advice = "its master does not report which lab ran the job; return plain data"
             return None, UntrustedResultError(f"the result of job {job['JOB_ID']} holds {what}, and {advice}")
         choices = " or ".join(f"trust=[{name!r}]" for name in names)
         return None, UntrustedResultError(

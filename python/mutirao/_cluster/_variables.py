@@ -14,7 +14,6 @@ from concurrent.futures import Future, wait
 from typing import Any
 
 from .._console import note
-from .._errors import ClusterError
 from .._worker._environ import ROUTINE, checksum
 from ._bridge import Bridge, Fields
 
@@ -40,9 +39,7 @@ class Variables:
         self._stored: Future[Fields] | None = None
 
     def inherit(self, has_conda: bool, updated_batch: str | None) -> None:
-        """Sends the variables with all further calls. Raises `ClusterError`."""
-        if self._bridge.not_inherited is None:
-            raise ClusterError("the mutirao executable is too old for inherit_env=True")
+        """Sends the variables with all further calls."""
         # The workers of a private cluster have the variables already.
         self._request = {"HAS_CONDA": has_conda, "BATCH": updated_batch, "STORE": not self._bridge.local}
 
@@ -87,7 +84,7 @@ class Variables:
             for name, is_own, assigned in report:
                 if name in _named or not self._seen.get(name) or checksum(self._seen[name]) == assigned:
                     continue
-                is_withheld = name in (self._bridge.not_inherited or ())
+                is_withheld = name in self._bridge.not_inherited
                 if (is_own or not (is_withheld or ROUTINE.fullmatch(name))) and (is_withheld or not self._request):
                     _named.add(name)
                     inherit = "" if is_withheld else "inherit_env=True, or "
@@ -101,7 +98,7 @@ def add_to(job: Fields, answer: Fields) -> None:
     """Gives a job the variables that the bridge has stored."""
     if not answer["SET"]:
         return
-    job.update(VARIABLES=answer["SET"], LOCAL=True, NEEDS=[*job["NEEDS"], "mutirao-inherit-env"])
+    job.update(VARIABLES=answer["SET"], LOCAL=True)
     params = job["PARAMS"]
     # A worker remembers a failed setup for a while, which must not affect a run with another active environment.
     active = checksum(repr([os.getenv("VIRTUAL_ENV"), os.getenv("CONDA_PREFIX")]))

@@ -36,7 +36,7 @@ def reasons_for(base: Path, paths: Collection[Path], is_package: bool = False) -
     lines = ended.stdout.splitlines()
     if len(lines) != len(paths):
         said = ended.stderr.decode(errors="replace").strip().partition("\n")[0]
-        raise ClusterError(f"{command[0]} cannot tell which files are private ({said}); upgrade it")
+        raise ClusterError(f"{command[0]} cannot tell which files are private ({said})")
     return {path: reasons for path, line in zip(paths, lines) if (reasons := dict(json.loads(line)))}
 
 

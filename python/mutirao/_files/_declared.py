@@ -17,9 +17,9 @@ from .._cluster import _checkpoints
 from .._cluster._bridge import Bridge, Fields
 from .._cluster._keywords import with_keywords
 from .._console import note
-from .._errors import ClusterError, JobError, NoWorkerError
+from .._errors import ClusterError, JobError
 from .._worker._workdir import is_of_machine
-from . import _disks, _own_path
+from . import _disks
 from ._missing import HOW_TO_APPEND, some_of
 
 if TYPE_CHECKING:
@@ -51,9 +51,6 @@ class Files:
         self.has_inputs = bool(inputs) or not all(map(os.path.isabs, datasets))
         # Whether each call has a directory of its own.
         self.has_directory = self.has_inputs or output_dir is not None or bool(checkpoint)
-        self.need = "mutirao-resident-outputs" if self.has_directory else "mutirao-datasets"
-        if checkpoint:
-            self.need = _checkpoints.NEED
         self.output_dir = output_dir
         self._checkpoint = checkpoint
         self._warnings = _checkpoints.Warnings()
@@ -78,16 +75,8 @@ class Files:
 
     def _await_first(self) -> None:
         if "DIGEST" not in (answer := self.uploaded.result()):
-            reason = with_keywords(answer.get("DETAIL", "the mutirao executable is too old; upgrade it"))
+            reason = with_keywords(answer["DETAIL"])
             raise ClusterError(f"the files cannot be sent: {reason}")
-
-    def check(self, workers: list[Fields]) -> None:
-        """Raises `NoWorkerError` if all of them that run calls are too old."""
-        names = {name for worker in workers for name in worker.get("HAS", {}).get("NAMED", [])}
-        if "mutirao-setup" in names and self.need not in names:
-            options = "checkpoint=" if self._checkpoint else "input=, dataset= and output_dir="
-            options = "project=" if self.need == _own_path.LAYOUT else options
-            raise NoWorkerError(f"the workers are too old for {options}; upgrade them")
 
     def declares(self, path: str) -> bool:
         """Whether calls have this absolute path among their files, or their output directory."""

@@ -10,13 +10,6 @@ from .._cluster._bridge import Fields
 from .._errors import NoWorkerError
 from . import _root
 
-# What a worker must have to give a job the layout of its project, and to show that at its own path too.
-LAYOUT = "mutirao-project"
-OWN_PATH = "mutirao-own-path"
-
-# A worker with one of those has these too, and a job has room for only a few needs.
-_IMPLIED = (LAYOUT, "mutirao-setup", "mutirao-datasets", "mutirao-resident-outputs", _checkpoints.NEED)
-
 
 def in_project(job: Fields, base: str, needs_own_path: bool) -> Fields:
     """`job` already has the member `project`. Its checkpoint is relative to the caller's directory `base`."""
@@ -39,7 +32,7 @@ def in_project(job: Fields, base: str, needs_own_path: bool) -> Fields:
     params["setup"] = {**setup, "command": in_kit(setup["command"]), "inputs": inputs}
     if "checkpoints" in params:
         params["checkpoints"] = list(map(moved, params["checkpoints"]))
-    job = {**job, "PARAMS": params, "NEEDS": [*(need for need in job["NEEDS"] if need not in _IMPLIED), LAYOUT]}
+    job = {**job, "PARAMS": params}
     if "CHECKPOINT" in job:
         job["CHECKPOINT"] = moved(job["CHECKPOINT"])
     return at_own_path(job) if needs_own_path or project.get("needs_own_path") else job
@@ -48,8 +41,11 @@ def in_project(job: Fields, base: str, needs_own_path: bool) -> Fields:
 def at_own_path(job: Fields) -> Fields:
     """The same job of a project, for a worker of the lab that shows it at its own path."""
     params = {**job["PARAMS"], "project": {**job["PARAMS"]["project"], "needs_own_path": True}}
-    needs = [OWN_PATH if need == LAYOUT else need for need in job["NEEDS"]]
-    return {**job, "PARAMS": params, "NEEDS": needs, "LOCAL": True}
+    return {**job, "PARAMS": params, "LOCAL": True}
+
+
+def is_at_own_path(job: Fields) -> bool:
+    return bool(job["PARAMS"].get("project", {}).get("needs_own_path"))
 
 
 def relocated(job: Fields, answer: Fields, base: str) -> Fields:

@@ -25,7 +25,7 @@ from .._cluster._bridge import Bridge, Fields
 from .._cluster._keywords import with_keywords
 from .._console import note
 from .._errors import ClusterError, JobError
-from . import _own_path, _root
+from . import _root
 from ._changes import Changes
 from ._declared import WAIT, Files, attached_to
 
@@ -61,12 +61,11 @@ class MergedFiles(Files):
         found = bridge.ask({"TASK": "PROJECT", "EXCLUDED": [*checkpoint, *_redirected()], **request}).result()
         if found.get("ERROR") == "FAILED":
             raise ValueError(f"project=: {with_keywords(found['DETAIL'])}")
-        if "ROOT" not in found:
-            raise ClusterError("the mutirao executable is too old for project=; upgrade it")
+        if "ERROR" in found:
+            raise ClusterError(f"the project cannot be read: {found['DETAIL']}")
         self.root: str = found["ROOT"].removeprefix("\\\\?\\")
         is_environment = any(os.path.exists(os.path.join(sys.prefix, name)) for name in ("pyvenv.cfg", "conda-meta"))
         self.software: str | None = sys.prefix if is_environment else found["SOFTWARE"]
-        self.need = _own_path.LAYOUT
         self.output_dir = None
         self.datasets = list(map(os.path.abspath, datasets))
         self._bridge = bridge

@@ -18,9 +18,6 @@ from .._console import inform, note
 from .._errors import SetupError
 from . import _packages
 
-# A worker that installs environments understands these too, and a job has room for only a few needs.
-IMPLIED_NEEDS = ("mutirao-setup", "mutirao-datasets")
-
 
 class Environment:
     def __init__(self, file: str, solve_again: bool, is_conda_file: bool = True, root: str = "") -> None:

@@ -6,8 +6,7 @@ import os
 import platform
 import re
 import sys
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 _MACHINE = {"amd64": "x86_64", "arm64": "aarch64"}.get(platform.machine().lower(), platform.machine().lower())
 PLATFORM = {"darwin": "macos", "win32": "windows"}.get(sys.platform, sys.platform) + f"-{_MACHINE}"
@@ -69,14 +68,6 @@ def _own_glibc() -> int:
 
 
 HERE = Target(PLATFORM, _own_glibc())
-
-
-def build_for(python: str, workers: Callable[[], list[dict[str, Any]]]) -> str:
-    """`t` if calls need the free-threaded build of `python`. Workers of release 0.3.0 do not tell the builds apart."""
-    if "free-threading" not in sys.version:
-        return ""
-    names = {name for worker in workers() for name in worker.get("HAS", {}).get("NAMED", [])}
-    return "" if python in names and f"{python}t" not in names else "t"
 
 
 def targets_for(workers: list[list[str]]) -> list[Target]:

@@ -34,7 +34,7 @@ _PATH_LINE = re.compile(r"(?m)^/.*\S")
 # `.git` and `.env` of a linked checkout. Hidden directories of shared libraries are needed.
 _NOT_SENT = re.compile(r"_virtualenv\.(py|pth)|.*\.egg-link|(.*/)?\.(?!(dy)?libs/).*")
 
-# Code for the existing paths of a source in the job's copy of the project. A worker of release 0.6.0 sets only `FILES`.
+# Code for the existing paths of a source in the job's copy of the project. Without `project`, that is in `FILES`.
 _IN_JOB = (
     "(lambda os: [path for root in list(filter(None, map(os.getenv, ['JOB_PROJECT', 'MUTIRAO_FILES', 'FILES'])))[:1] "
     "for path in [root + {0!a}] if os.path.exists(root + {1!a})])(__import__('os'))"

@@ -13,7 +13,6 @@ _MAY_LEAK = 1 / 3
 
 class Lifetime:
     def __init__(self) -> None:
-        self._can_end = "L" in os.environ.get("RESIDENT_FRAMES", "")
         self._max_calls = int(os.environ.pop("MUTIRAO_MAX_CALLS", 0))
         self._calls = 0
         self._limit = int(os.environ.get("JOB_MEMORY", 0)) if sys.platform == "linux" else 0
@@ -24,14 +23,11 @@ class Lifetime:
             self._statistics = None
 
     def begin_call(self) -> None:
-        if self._max_calls and not self._can_end:
-            # After this type of error the master tries another worker.
-            raise OSError("this worker is too old for max_tasks_per_child; upgrade it")
         self._calls += 1
 
     def is_over(self, answer: bytes) -> bool:
         """Whether the call with this answer is the last one."""
-        return self._can_end and (0 < self._max_calls <= self._calls or self._has_leaked(len(answer)))
+        return 0 < self._max_calls <= self._calls or self._has_leaked(len(answer))
 
     def _has_leaked(self, passing: int) -> bool:
         if self._statistics is None:

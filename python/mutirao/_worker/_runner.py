@@ -291,8 +291,7 @@ def main() -> None:
     answers = os.environ.pop("MUTIRAO_ANSWERS", "")
     place = Place(setup, caller.places, view)
     lifetime = Lifetime()
-    # Workers up to release 0.4.0 do not set this, but they usually confine their guests.
-    is_guest = os.environ.get("RESIDENT_GUEST", "1" if _sandbox.IS_CONFINED else "0") == "1"
+    is_guest = os.environ.get("RESIDENT_GUEST") == "1"
     reads = None
     if os.environ.pop("MUTIRAO_UPDATE", ""):
         from .._cache._reads import Reads

@@ -199,8 +199,7 @@ class Place:
         return has_some
 
     def remembers_too_much(self) -> bool:
-        is_spent = len(self._remembered) > _MAX_REMEMBERED or self._absolute
-        return bool(is_spent) and "L" in os.environ.get("RESIDENT_FRAMES", "")
+        return len(self._remembered) > _MAX_REMEMBERED or bool(self._absolute)
 
     def leave(self) -> bytes:
         """Call it after each call. Returns the report for its answer."""

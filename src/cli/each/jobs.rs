@@ -41,7 +41,7 @@ impl<'a> JobTemplate<'a> {
         let mut submit = self.submit(input).map_err(input_error)?;
         let mut options = self.options.clone();
         self.project_of(&submit).map_err(input_error)?;
-        let setup = self.setup().map_err(input_error)?;
+        let setup = self.setup();
         let command = CommandOptions { env: &self.args.job.env, setup: setup.as_ref(), ..CommandOptions::default() };
         command.apply(&mut submit, &mut options).map_err(|error| input_error(error.into()))?;
         self.written_twice = WrittenTwice::find(&self.args.request.to.open(), &self.options, &self.args.files.input);
@@ -84,7 +84,7 @@ impl<'a> JobTemplate<'a> {
         let EachJobFiles { inputs, outputs, take, is_in_place, incidental } = files.map_err(input_error)?;
         self.written_twice.check(&submit.params).map_err(|error| input_error(error.to_string()))?;
         let mut draft = JobDraft { files: inputs, ..JobDraft::new(submit, self.options.clone()) };
-        let setup = self.setup().map_err(input_error)?;
+        let setup = self.setup();
         let project = self.project_of(&draft.submit).map_err(input_error)?;
         let command = CommandOptions {
             env: &self.args.job.env,
@@ -156,7 +156,7 @@ impl<'a> JobTemplate<'a> {
         self.paths.project_jobs.as_mut().map(describe).transpose().map_err(|error| error.to_string())
     }
 
-    fn setup(&self) -> Result<Option<SetupSpec>, String> {
+    fn setup(&self) -> Option<SetupSpec> {
         self.args.job.setup(self.args.shell())
     }
 

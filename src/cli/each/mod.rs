@@ -245,7 +245,7 @@ impl EachArgs {
     /// A digest of what the jobs do to their files. It excludes limits, the batch and the master, which may change when
     /// a run is repeated.
     fn command_digest(&self) -> u64 {
-        let setup = self.job.setup(self.shell()).ok().flatten().map(|setup| setup.command);
+        let setup = self.job.setup(self.shell()).map(|setup| setup.command);
         let directory = self.job.project.get().map(|project| project.dir.to_string()).unwrap_or_default();
         digest([json!([self.inputs.command, self.job.env, setup]).to_string() + &directory])
     }

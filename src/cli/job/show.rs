@@ -19,9 +19,10 @@ use mutirao_client::job_output::{Following, OutputWriter};
 use mutirao_client::waiting::{JobWaiter, record_of, status_query};
 use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSpec;
+use mutirao_wire::command::ImpliedNeeds;
 use mutirao_wire::text::{printable, printable_with_tabs};
 use mutirao_wire::{
-    Body, JobAnswer, JobOutput, JobRecord, JobRef, JobStatus, JobView, RecordsQuery, Watch, conda, literal, shell,
+    Body, JobAnswer, JobOutput, JobRecord, JobRef, JobStatus, JobView, RecordsQuery, Watch, literal, shell,
 };
 
 use super::inspect::{InspectArgs, show_provenance};
@@ -145,7 +146,8 @@ fn show(args: &ResultArgs, job: &JobRef, started: Instant) -> u8 {
 
 /// Prints a job's software packages, if any, to standard error, because standard output is reserved for its result.
 fn show_packages(master: &Connection, record: &JobRecord) {
-    if record.options.needs.named().iter().any(|(name, _)| name.as_str() == conda::NEED) {
+    let is_command = record.view.service.as_ref().is_some_and(|service| service.as_str() == "shell");
+    if is_command && record.params.as_ref().is_some_and(|params| ImpliedNeeds::of_command(params).conda) {
         match packages_of(master, &record.view.job_id) {
             Ok(packages) => eprintln!("packages: {}", printable(&packages.join(" "))),
             Err(error) => eprintln!("note: cannot list the job's conda packages: {error}"),

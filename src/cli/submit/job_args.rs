@@ -14,7 +14,6 @@ use mutirao_cli_support::CliResult;
 use mutirao_client::advisor::AdvisorOptions;
 use mutirao_client::ask::RequestChannel;
 use mutirao_client::batches::KeepPolicy;
-use mutirao_client::engine::command::needs_with_setup;
 use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::engine::terminal::{InheritedEnv, TerminalSurvey, exported};
 use mutirao_client::engine::{BatchMode, BatchPlan, long_output_set};
@@ -274,10 +273,9 @@ impl JobSettings {
 
     /// The setup given by `--setup`. It is named after the current directory, so that different projects do not share
     /// setups.
-    pub(crate) fn setup(&self, shell: Shell) -> Result<Option<SetupSpec>, String> {
-        let Some(line) = &self.setup else { return Ok(None) };
+    pub(crate) fn setup(&self, shell: Shell) -> Option<SetupSpec> {
+        let line = self.setup.as_ref()?;
         let once = !self.setup_input.is_empty();
-        needs_with_setup(&self.table.job.options.needs, once)?;
         let paths = Vec::from_iter(
             self.setup_input
                 .iter()
@@ -291,7 +289,7 @@ impl JobSettings {
         let command = shell.words().iter().copied().chain([line.as_str()]).map(str::to_owned).collect();
         let project = std::env::current_dir().unwrap_or_default();
         let name = format!("{:x}", digest([project.as_os_str().as_encoded_bytes()]));
-        Ok(Some(SetupSpec { command, name, inputs, once, ..SetupSpec::default() }))
+        Some(SetupSpec { command, name, inputs, once, ..SetupSpec::default() })
     }
 
     /// Builds a job for `target` with the settings from these options and no parameters.
@@ -306,9 +304,6 @@ impl JobSettings {
         options.after = After::with_any(after.clone(), any.into_iter().filter(|name| !after.contains(name)));
         options.after.iter_mut().for_each(|after| after.take.clone_from(&self.take));
         options.lab_only = !self.wants_neighbours();
-        if self.setup.is_some() {
-            options.needs = needs_with_setup(&options.needs, !self.setup_input.is_empty()).unwrap_or(options.needs);
-        }
         options
     }
 }

@@ -131,7 +131,7 @@ impl JobFileStats {
 
 impl<'a> JobFile<'a> {
     fn new(args: &'a SubmitArgs, path: &'a Path, plan: &BatchPlan) -> CliResult<JobFile<'a>> {
-        let setup = args.job.setup(Shell::Sh)?;
+        let setup = args.job.setup(Shell::Sh);
         let written_twice = WrittenTwice::find(&args.to.open(), &plan.options, &args.files.paths());
         let datasets = args.files.datasets()?;
         Ok(JobFile { args, path, options: plan.options.clone(), setup, written_twice, datasets })

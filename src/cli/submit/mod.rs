@@ -471,7 +471,7 @@ impl SubmitArgs {
         };
         // Apply `--env` and `--setup` now, because they affect which input files are collected. The other options
         // depend on the inputs, so `draft` applies them later.
-        let setup = self.job.setup(self.shell.unwrap_or(Shell::Sh))?;
+        let setup = self.job.setup(self.shell.unwrap_or(Shell::Sh));
         let command = CommandOptions { env: &self.job.env, setup: setup.as_ref(), ..CommandOptions::default() };
         command.apply(&mut submit, &mut self.job.options())?;
         Ok(submit)
@@ -525,7 +525,7 @@ fn send(
     };
     let advise = |master: &Connection, id: &JobId| {
         let has_software = merge.is_some()
-            || software::is_needed(&draft.options.needs)
+            || software::is_needed(&mutirao_wire::Needs::for_job(&draft.submit, Some(&draft.options)))
             || software::runs_default_python(&draft.submit.params);
         // A job that ends quickly needs no note about neighbours, and is not slowed down by asking.
         let delay = (!has_software).then_some(Duration::from_secs(1));

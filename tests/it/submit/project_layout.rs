@@ -25,9 +25,7 @@ impl ProjectLab {
         let master = TestMaster::start(&[]);
         let mut worker = worker_command(&master.address(), "w", &[&["--allow-exec", "--slots", "1"], options].concat());
         let worker = TestProcess::spawn(worker.env("MUTIRAO_NO_OWN_PATH", if has_own_path { "0" } else { "1" }));
-        wait_until("the worker's software", || {
-            master.worker("w").is_some_and(|it| it.to_string().contains("mutirao-project"))
-        });
+        wait_until("the worker's software", || master.worker("w").is_some_and(|it| it["HAS"]["SHELL"].is_object()));
         ProjectLab { _worker: worker, master, top }
     }
 
@@ -59,8 +57,8 @@ const LAYOUT: &str = r#"test "$PWD" = "$JOB_PROJECT/scripts" && test "$FILES" -e
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn without_its_own_path_a_job_gets_the_same_layout_or_is_refused() {
-    for (is_on, options, why) in [(false, &[][..], "MUTIRAO_NO_OWN_PATH is set"), (true, &["--confine"], "sandbox")] {
+fn without_its_own_path_a_job_gets_the_same_layout_or_waits() {
+    for (is_on, options) in [(false, &[][..]), (true, &["--confine"])] {
         let lab = ProjectLab::start(is_on, options);
         let root = lab.path("my study");
         let line = if is_on { LAYOUT.rsplit_once("&&").unwrap().0 } else { LAYOUT };
@@ -68,9 +66,10 @@ fn without_its_own_path_a_job_gets_the_same_layout_or_is_refused() {
         assert_eq!(errors.contains("lead to the real project"), !is_on, "{errors}");
         assert_eq!(lab.output("scripts/copy"), "data\n");
         assert!(lab.output("root").ends_with("/files\n"));
-        let needy = json!({"line": "true", "project": {"needs_own_path": true}});
-        let (_, errors) = exits(1, &mut lab.submit(&root, needy));
-        assert!(errors.contains(why) && errors.contains("use relative paths"), "{errors}");
+        let needy = json!({"line": "true", "project": {"root": root, "needs_own_path": true}});
+        let why = lab.master.ask(&json!({"TASK": "WHY", "JOB_ID": lab.master.submit("shell", needy)})).to_string();
+        assert!(why.contains("what it needs: a worker that can show the project at its own path"), "{why}");
+        assert!(why.contains("use relative paths"), "{why}");
         assert!(lab.doctor().contains("cannot use absolute paths into their project on w."));
     }
 }

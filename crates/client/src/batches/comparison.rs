@@ -10,7 +10,7 @@ use mutirao_wire::batch::{BatchJob, NewPosition, digest};
 use mutirao_wire::command::{CommandSpec, may_have_datasets};
 use mutirao_wire::option_table::{JOB_OPTIONS, appended_identity};
 use mutirao_wire::stable_text::format_stable;
-use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit, project};
+use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit};
 
 /// Digests of everything that determines a job's result, except the outputs of its dependencies, which the master
 /// compares.
@@ -34,9 +34,6 @@ pub(crate) struct JobIdentity {
 pub(super) fn settings_digest(submit: &Submit, options: &JobOptions) -> u32 {
     let Submit { priority, delay, timeout, attempts, .. } = submit;
     let JobOptions { queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, preemptible, .. } = options;
-    // Stored identities count a project that stays in the lab as local.
-    let is_project = needs.has_name(project::NEED) || needs.has_name(project::NEED_OWN_PATH);
-    let local = &(*local || options.lab_only && is_project);
     let settings = format_stable(
         "(%, %, %, %, %, %, %, %, %, %, %)",
         &[priority, delay, timeout, attempts, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within],
@@ -342,8 +339,6 @@ impl BatchComparison {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_wire::Needs;
-
     use super::*;
 
     fn identity(input: u64) -> JobIdentity {
@@ -375,19 +370,24 @@ mod tests {
     }
 
     #[test]
-    fn staying_in_the_lab_leaves_the_identities_that_version_0_7_has_stored() {
+    fn staying_in_the_lab_is_no_part_of_an_identity() {
         let submit = Submit::to("shell.run", &serde_json::json!({})).unwrap();
-        let digest = |needs: &Needs, local, lab_only| {
-            let mut options = JobOptions::default();
-            options.needs = needs.clone();
-            options.local = local;
-            options.lab_only = lab_only;
-            settings_digest(&submit, &options)
-        };
-        let plain = Needs::default();
-        let in_project = plain.with_name(project::NEED).unwrap();
-        assert_eq!(digest(&plain, false, true), digest(&plain, false, false));
-        assert_eq!(digest(&in_project, false, true), digest(&in_project, true, false));
+        let mut in_lab = JobOptions::default();
+        in_lab.lab_only = true;
+        assert_eq!(settings_digest(&submit, &in_lab), settings_digest(&submit, &JobOptions::default()));
+    }
+
+    #[test]
+    fn a_result_that_was_stored_with_ignored_needs_is_kept_and_a_waiting_job_is_replaced_with_a_reason() {
+        let submit = Submit::to("shell.run", &serde_json::json!({"line": "a", "setup": {"command": ["b"]}})).unwrap();
+        let settings = settings_digest(&submit, &JobOptions::default());
+        // The stored digests covered a need of the setup, so they differ from that of the same job today.
+        let mut batch = comparison(&[(1, JobStatus::Ok), (2, JobStatus::Queued)]);
+        batch.rescheduling.wanted = Some((submit, JobOptions::default()));
+        let found = [1, 2].map(|input| batch.match_job(JobIdentity { settings, ..identity(input) }, Some(input)));
+        assert_eq!(found, [JobId::new("1"), None]);
+        assert_eq!(batch.unfinished().map(|job| job.job_id.as_str()), Some("2"), "its checkpoint is passed on");
+        assert_eq!(batch.finish(true).to_string(), "1 kept, 1 to run (1 with changed options)");
     }
 
     #[test]

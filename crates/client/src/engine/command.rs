@@ -1,5 +1,5 @@
-//! Applies options such as `--env`, `--setup` and `--dataset` to a job's command, and adds the worker capabilities that
-//! they require to the job's needs.
+//! Applies options such as `--env`, `--setup` and `--dataset` to a job's command. The master derives what they require of
+//! a worker.
 //!
 //! If no option applies, the job's `PARAMS` stay exactly as they were typed. An error message names the option; the job
 //! may then be partly modified, and must not be sent.
@@ -8,10 +8,9 @@
 
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::conda::{BUNDLE, CondaEnvironment};
-use mutirao_wire::needs::MAX_NEEDED;
-use mutirao_wire::project::{self, ProjectSpec};
-use mutirao_wire::setup::{self, SetupSpec};
-use mutirao_wire::{InvalidInput, JobOptions, MAX_JSON_BYTES, Needs, Submit, checkpoint, datasets, is_shell, terminal};
+use mutirao_wire::project::ProjectSpec;
+use mutirao_wire::setup::SetupSpec;
+use mutirao_wire::{InvalidInput, JobOptions, MAX_JSON_BYTES, Submit, is_shell};
 
 use super::terminal::InheritedEnv;
 use crate::files::bundle::SoftwareBundle;
@@ -77,14 +76,6 @@ impl CommandOptions<'_> {
     }
 }
 
-/// Adds the capabilities that a setup requires to `needs`. For `once`, see [`SetupSpec::once`].
-pub fn needs_with_setup(needs: &Needs, once: bool) -> Result<Needs, InvalidInput> {
-    let names: &[&str] = if once { &[setup::NEED, setup::NEED_ONCE] } else { &[setup::NEED] };
-    let too_many =
-        || format!("a job with --setup can have at most {} resources in --needs", MAX_NEEDED - names.len()).into();
-    names.iter().try_fold(needs.clone(), |needs, name| needs.with_name(name)).ok_or_else(too_many)
-}
-
 /// Applies options to a job's command, one at a time.
 struct CommandBuilder<'a> {
     spec: CommandSpec,
@@ -109,7 +100,6 @@ impl CommandBuilder<'_> {
         self.expect_command("--inherit-env is only for the commands of shell.run")?;
         self.spec.inherited = Some(inherited.digest.clone());
         self.options.local = true;
-        self.add_need(terminal::NEED, "too many --needs for a job with --inherit-env")?;
         self.write_params("--inherit-env")
     }
 
@@ -117,13 +107,10 @@ impl CommandBuilder<'_> {
         self.expect_shell("--setup", "")?;
         self.expect_object("--setup")?;
         self.spec.set_setup(setup.clone());
-        self.write_params("--setup")?;
-        self.options.needs = needs_with_setup(&self.options.needs, setup.once)?;
-        Ok(())
+        self.write_params("--setup")
     }
 
     fn add_checkpoints(&mut self, paths: &[String]) -> Result<(), String> {
-        self.add_need(checkpoint::NEED_PATHS, "too many --needs for a job with a second --checkpoint")?;
         self.expect_object("--checkpoint")?;
         self.spec.checkpoints = paths.to_vec();
         // Bypass the size check in `write_params`. Jobs with a checkpoint have a stricter size limit, which the master
@@ -135,7 +122,6 @@ impl CommandBuilder<'_> {
     fn add_datasets(&mut self, datasets: &JobDatasets) -> Result<(), String> {
         self.expect_command("--dataset is only for the commands of shell.run; other jobs take --input")?;
         datasets.add_to_spec(&mut self.spec);
-        self.add_need(datasets::NEED, "too many --needs for a job with --dataset")?;
         self.write_params("--dataset")
     }
 
@@ -153,12 +139,9 @@ impl CommandBuilder<'_> {
         }
         spec.set_conda(CondaEnvironment { id: bundle.id.clone() });
         spec.datasets.push(BUNDLE.to_owned());
-
-        // A job may list only a few named needs, so drop those that every worker with conda support meets anyway.
-        let implied = [setup::NEED, setup::NEED_ONCE, datasets::NEED];
-        options.needs = implied.iter().fold(options.needs.clone(), |needs, name| needs.without_name(name));
         for name in &bundle.needs {
-            self.add_need(name, "too many --needs for a job with --software or --conda")?;
+            let needs = options.needs.with_name(name);
+            options.needs = needs.ok_or("too many --needs for a job with --software or --conda")?;
         }
         self.write_params("--software or --conda")
     }
@@ -166,12 +149,6 @@ impl CommandBuilder<'_> {
     fn add_project(&mut self, project: &ProjectSpec) -> Result<(), String> {
         self.expect_command("--project is only for the commands of shell.run")?;
         self.spec.project = Some(project.clone());
-        // A worker that supports projects also meets these needs. That of a setup stays, because it makes the master
-        // allow time for one.
-        let implied = [setup::NEED_ONCE, datasets::NEED, checkpoint::NEED_PATHS, terminal::NEED];
-        self.options.needs = implied.iter().fold(self.options.needs.clone(), |needs, name| needs.without_name(name));
-        let need = if project.needs_own_path { project::NEED_OWN_PATH } else { project::NEED };
-        self.add_need(need, "too many --needs for a job with --project")?;
         self.write_params("--project")
     }
 
@@ -189,12 +166,6 @@ impl CommandBuilder<'_> {
 
     fn expect_object(&self, option: &str) -> Result<(), String> {
         if self.spec.is_object() { Ok(()) } else { Err(format!("{option} needs a command, after `--` or in PARAMS")) }
-    }
-
-    /// Adds `name` to the job's needs. Fails with `too_many` if the job already has the maximum number.
-    fn add_need(&mut self, name: &str, too_many: &str) -> Result<(), String> {
-        self.options.needs = self.options.needs.with_name(name).ok_or(too_many)?;
-        Ok(())
     }
 
     /// Serialises the spec into the job's parameters. Fails, naming `option`, if they are now too long.
@@ -225,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn options_extend_the_typed_parameters_and_add_needs() {
+    fn options_extend_the_typed_parameters_and_add_no_needs() {
         let typed = r#"{"line": "ls", "future": 1, "env": {"A": "own"}}"#;
         assert_eq!(build("shell", typed, CommandOptions::default()).unwrap(), (typed.to_owned(), String::new()));
 
@@ -238,16 +209,16 @@ mod tests {
             r#"{"checkpoints":["b"],"env":{"A":"own","B":"2"},"future":1,"line":"ls","#,
             r#""setup":{"command":["make"],"name":""}}"#
         );
-        assert_eq!((params.as_str(), needs.as_str()), (expected, "mutirao-checkpoint-paths mutirao-setup"));
+        assert_eq!((params.as_str(), needs.as_str()), (expected, ""));
     }
 
     #[test]
-    fn conda_replaces_the_needs_that_it_implies_and_keeps_the_directory() {
+    fn conda_adds_the_needs_of_its_bundle_and_keeps_the_directory() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(BUNDLE);
         std::fs::create_dir(&path).unwrap();
         std::fs::write(path.join(INSTALLER), "").unwrap();
-        let mut bundle = SoftwareBundle::open(&path, vec!["mutirao-conda".into()]).unwrap();
+        let mut bundle = SoftwareBundle::open(&path, vec!["linux-x86_64".into()]).unwrap();
         bundle.id = "i".into();
         let conda = CommandOptions { conda: Some(&bundle), ..Default::default() };
         let (params, _) = build("shell", r#"{"line":"ls"}"#, conda).unwrap();
@@ -256,7 +227,7 @@ mod tests {
         let setup = SetupSpec::default();
         let (params, needs) = build("shell", "{}", CommandOptions { setup: Some(&setup), ..conda }).unwrap();
         assert!(!params.contains("dir"), "{params}");
-        assert_eq!(needs, "mutirao-conda");
+        assert_eq!(needs, "linux-x86_64");
     }
 
     #[test]

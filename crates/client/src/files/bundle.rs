@@ -27,7 +27,7 @@ pub struct SoftwareBundle {
     pub path: PathBuf,
     /// A digest of everything that the bundle installs.
     pub id: String,
-    /// The capabilities that a worker needs to install the bundle.
+    /// The named resources that a worker needs to install the bundle.
     pub needs: Vec<String>,
     /// The directory of the user's environment that the bundle reproduces, such as `.venv` in their project.
     pub environment: Option<PathBuf>,

@@ -67,7 +67,7 @@ pub(crate) fn restrict(needs: &mut Needs, platform: &str) -> bool {
 /// The platforms of a master's own workers.
 pub(crate) struct WorkerPlatforms {
     names: Vec<String>,
-    /// Whether some workers do not report theirs, as those of early releases. They get no job that needs a platform.
+    /// Whether some workers do not report theirs, as third-party ones. They get no job that needs a platform.
     has_unknown: bool,
 }
 
@@ -77,9 +77,14 @@ impl WorkerPlatforms {
         let Some(workers) = command_workers(master) else {
             return WorkerPlatforms { names: Vec::new(), has_unknown: true };
         };
-        let has_unknown = workers.iter().any(|(_, names)| !names.iter().any(|name| is_platform(name)));
-        let names = workers.into_iter().flat_map(|(_, names)| names).filter(|name| is_platform(name)).collect();
-        WorkerPlatforms { names, has_unknown }
+        let mut platforms = WorkerPlatforms { names: Vec::new(), has_unknown: false };
+        for (_, resources) in workers {
+            let names = resources.named.all().iter().map(|(name, _)| name.to_string());
+            let own = Vec::from_iter(names.filter(|name| is_platform(name)));
+            platforms.has_unknown |= own.is_empty();
+            platforms.names.extend(own);
+        }
+        platforms
     }
 
     /// Whether some worker has another platform than this one.

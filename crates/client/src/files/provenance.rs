@@ -10,7 +10,6 @@ use mutirao_files::{MAX_ENTRIES, Tree, TreePath, listing};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::conda::BUNDLE;
 use mutirao_wire::files::{PARAMS_FILE, PARAMS_MARK};
-use mutirao_wire::needs::INTERNAL_PREFIX;
 use mutirao_wire::shell::quoted_line;
 use mutirao_wire::{JobRecord, is_shell};
 
@@ -107,7 +106,7 @@ impl Provenance {
         let mut rows = vec![
             ("software", software),
             ("setup", spec.setup.as_ref().map(|setup| quoted_line(&setup.command)).unwrap_or_default()),
-            ("needs", Vec::from_iter(needs.filter(|name| !name.starts_with(INTERNAL_PREFIX))).join(", ")),
+            ("needs", Vec::from_iter(needs).join(", ")),
             ("variables", Vec::from_iter(variables).join(", ")),
             ("directory", spec.dir.clone().unwrap_or_default()),
         ];

@@ -173,7 +173,7 @@ impl Arrivals<'_> {
             } else if fresh {
                 let loan_id = native.and_then(|native| native.loan_id.clone());
                 let services = match native {
-                    Some(native) => native.service_names().cloned().collect(),
+                    Some(native) => native.services.iter().map(|offer| offer.name.clone()).collect(),
                     None => ServiceName::new(THIRD_PARTY_SERVICE).into_iter().collect(),
                 };
                 let guest = ArrivingWorker {
@@ -188,7 +188,7 @@ impl Arrivals<'_> {
                 };
                 loans.on_worker_arrived(guest, now);
             } else if let Some(native) = native {
-                loans.set_worker_services(&worker, native.service_names(), now);
+                loans.set_worker_services(&worker, native.services.iter().map(|offer| &offer.name), now);
             }
             // If the worker is not in the farm yet, add it first, so that the farm can deliver any move command.
             let waits_for_loans = fresh && !orphan && self.farm.is_borrowed(&worker).is_some();
@@ -450,7 +450,7 @@ mod tests {
             let services = vec![ServiceOffer { name, methods: Vec::new(), idempotent: Vec::new() }];
             let name = worker.to_owned();
             let jobs = Vec::new();
-            let native = NativeWorker { name, slots: 1, services, epoch: None, loan_id: None, jobs };
+            let native = NativeWorker { name, slots: 1, resources: None, services, epoch: None, loan_id: None, jobs };
             let native = Some(Box::new(native));
             let alive = WorkerAlive { worker: id(worker), owner: None, listens: None, native };
             self.receive(link, None, Body::WorkerAlive(Box::new(alive)));

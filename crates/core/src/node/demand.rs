@@ -209,6 +209,7 @@ mod tests {
         let native = NativeWorker {
             name: "w".to_owned(),
             slots: 1,
+            resources: None,
             services: services.iter().map(offer).collect(),
             epoch: loan.map(|_| Epoch { generation: 0, counter: 7 }),
             loan_id: loan.cloned(),

@@ -335,6 +335,7 @@ mod tests {
         let native = NativeWorker {
             name: worker.to_owned(),
             slots: 1,
+            resources: None,
             services,
             epoch,
             loan_id: loan.cloned(),

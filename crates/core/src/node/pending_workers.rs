@@ -11,6 +11,7 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::{MAX_WORKER_RESOURCES, WorkerResources};
+use mutirao_wire::software::ShellFeatures;
 use mutirao_wire::time::Time;
 use mutirao_wire::time_left::TimeLeft;
 use mutirao_wire::{MAX_JOB_TIME, MAX_SLOTS, Needs, ServerId, WorkerState, quote};
@@ -35,6 +36,8 @@ pub struct PendingWorker {
     pub memory: u64,
     /// The named resources, each as `NAME` or `NAME=COUNT`.
     pub named: Vec<String>,
+    /// Whether it cannot show a project at its own path.
+    pub lacks_own_path: bool,
     /// The services offered. `None` if it may offer any.
     pub services: Option<Vec<String>>,
     /// The worker's lifetime in seconds. `None` if unknown.
@@ -137,7 +140,9 @@ impl PendingWorker {
     }
 
     fn resources_for(&self, needs: &Needs) -> WorkerResources {
-        let mut resources = WorkerResources { memory: self.memory, checkpoints: true, ..WorkerResources::default() };
+        let shell = Some(ShellFeatures { conda: true, own_path: !self.lacks_own_path, ..ShellFeatures::default() });
+        let mut resources =
+            WorkerResources { memory: self.memory, shell, checkpoints: true, ..WorkerResources::default() };
         let is_software = |name: &str| Needs::default().with_name(name).is_some_and(|one| software::is_needed(&one));
         let assumed =
             needs.named().iter().map(|(name, _)| name.as_str()).filter(|name| !self.is_known && is_software(name));
@@ -208,6 +213,7 @@ impl CoreView<'_> {
                     slots: view.slots,
                     memory: resources.memory,
                     named: PendingWorker::names_in(&resources),
+                    lacks_own_path: !resources.shell.as_ref().is_some_and(|shell| shell.own_path),
                     services: Some(view.services.iter().map(ToString::to_string).collect()),
                     seconds: resources.time.map(|time| time.whole.as_secs()),
                     // Trust the values only if they are complete. A worker that is shutting down reports no slots, and

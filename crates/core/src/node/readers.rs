@@ -390,7 +390,7 @@ mod tests {
         let jobs = Vec::new();
         let epoch = None;
         let loan_id = None;
-        let native = NativeWorker { name: "w".to_owned(), slots: 1, services, jobs, epoch, loan_id };
+        let native = NativeWorker { name: "w".to_owned(), slots: 1, resources: None, services, jobs, epoch, loan_id };
         let worker = ServerId::new("w").unwrap();
         let alive = WorkerAlive { worker, owner: None, listens: None, native: Some(Box::new(native)) };
         bench.receive(WORKER, Body::WorkerAlive(Box::new(alive)));

@@ -27,8 +27,11 @@ impl<'a> CoreView<'a> {
         if !is_confined(service, method) {
             return None;
         }
-        let unable =
-            node.scheduler.matcher(&node.queue, &node.farm).only_without_sandbox(user, submit, &options.needs)?;
+        let unable = node.scheduler.matcher(&node.queue, &node.farm).only_without_sandbox(
+            user,
+            submit,
+            &mutirao_wire::Needs::for_job(submit, Some(options)),
+        )?;
         let has_sandbox = |offer: &ServiceOffer| offer.name == *service && offer.has(method);
         let is_in_lab = node.registry.masters().iter().any(|master| master.presence.services.iter().any(has_sandbox));
         let has_neighbour = node.slots.as_deref().is_some_and(|slots| slots.has_neighbouring_lender());

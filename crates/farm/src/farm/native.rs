@@ -48,10 +48,10 @@ impl Farm {
         host: IpAddr,
         id: ServerId,
         owner: Option<String>,
-        mut reported: NativeWorker,
+        reported: NativeWorker,
         terms: Option<Terms>,
     ) {
-        let mut resources = reported.take_resources().map(Box::new);
+        let NativeWorker { name, slots, mut resources, services, jobs, epoch, loan_id } = reported;
         if let Some(resources) = &mut resources
             && std::mem::take(&mut resources.is_only_limited)
         {
@@ -61,7 +61,6 @@ impl Farm {
             *why = quote(why, 80);
         }
         resources.as_deref_mut().into_iter().for_each(super::gpus::normalise_report);
-        let NativeWorker { name, slots, services, jobs, epoch, loan_id } = reported;
         let slots = resources.as_mut().and_then(|resources| resources.owner_slots.take()).unwrap_or(slots);
         let mut known = self.key_of(&id);
         if let Some(key) =
@@ -150,13 +149,14 @@ impl Farm {
             self.changed |= std::mem::replace(&mut old.owners, new.owners.clone()) != new.owners;
             self.changed |= std::mem::replace(&mut old.time, new.time) != new.time;
         }
-        // A long list of named resources arrives only after the first ALIVE. Its arrival must not count as a change of
-        // resources either, because existing assignments still fit.
+        // The named resources and the features of `shell` may arrive after the first ALIVE. That must not count as a
+        // change of resources either, because existing assignments still fit.
         if let Some((old, new)) = native.resources.as_mut().zip(resources.as_ref())
             && old.named == Default::default()
         {
-            self.changed |= old.named != new.named;
+            self.changed |= old.named != new.named || old.shell != new.shell;
             old.named = new.named.clone();
+            old.shell.clone_from(&new.shell);
         }
         self.changed |= native.resources.is_none() && resources.is_some();
         let resources_changed = native.resources.is_some() && native.resources != resources;

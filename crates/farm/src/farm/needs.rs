@@ -1,7 +1,7 @@
 //! Accounts for the slots, memory and named resources that each worker's attempts use. The scheduler decides where a
 //! job fits.
 //!
-//! A *large* job needs several slots, declared memory or named resources.
+//! A *large* job needs several slots, declared memory, named resources or the built-in `shell` service.
 
 use std::sync::Arc;
 

@@ -154,6 +154,7 @@ impl FarmHarness {
         let services = services.iter().map(|text| offer(text)).collect();
         let reported = NativeWorker {
             name: format!("{worker}!"),
+            resources: None,
             slots,
             services,
             jobs: jobs.to_vec(),

@@ -51,6 +51,7 @@ impl Queue {
         let needs = Needs::for_job(&submit, options);
         let time = self.time_requirement(timeout, &submit.params, stored.as_ref());
         let Submit { service, method, params, .. } = submit;
+        let has_setup = needs.implied().setup;
         let class = self.acquire_class(service, method, options, needs, time);
         let since = put.after(delay);
         let new_job = NewJob {
@@ -68,6 +69,7 @@ impl Queue {
         let mut job = Job::new(new_job);
         job.restored = true;
         job.extras = stored.map(JobExtras::new);
+        job.set_has_setup(has_setup);
         match state {
             StoredState::Open { attempt, spared } => {
                 job.attempt = attempt;
@@ -166,8 +168,6 @@ impl Queue {
         if let Some(extras) = extras.as_mut().filter(|extras| extras.stored.original.is_none()) {
             self.batches().prepare_dependencies(&submit, &mut extras.stored.options)?;
             self.prepare_checkpoint(&submit, &mut extras.stored.options)?;
-            let too_many = |why| refusal(JobTask::Submit, ErrorCode::BadField, format!("{why}; nothing was accepted"));
-            extras.stored.options.add_implied_needs().map_err(too_many)?;
         }
         let options = extras.as_ref().map(|extras| &extras.stored.options);
         let has_after = options.is_some_and(|options| options.after.is_some());
@@ -200,6 +200,7 @@ impl Queue {
             self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Put { number, spec }) });
         }
         let name_bytes = name_bytes_of(&service, &method);
+        let has_setup = needs.implied().setup;
         let class = self.acquire_class(service, method, options, needs, time);
         let key: Option<Arc<str>> = key.map(Arc::from);
         if let Some(key) = &key {
@@ -214,6 +215,7 @@ impl Queue {
         let mut job = Job::new(new_job);
         job.writes = u32::from(durable);
         job.extras = extras;
+        job.set_has_setup(has_setup);
         if !durable && !has_after {
             index_job(&mut self.ready_queues, &mut self.deadlines, &mut self.retention, number, &job);
         }

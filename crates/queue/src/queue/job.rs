@@ -121,6 +121,8 @@ impl FinalState {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct JobExtras {
     pub(super) stored: StoredOptions,
+    /// Whether the job's command has a setup or an environment. Derived from its parameters, and not persisted.
+    has_setup: bool,
     /// For a finished job, why its second-to-last attempt failed.
     earlier_failure: Option<Box<str>>,
     /// For a finished job, the cause code of its reason.
@@ -490,11 +492,17 @@ impl Job {
         self.timeout() + margin + self.time_to_stop() + self.time_for_setup() + self.preemptions().start_delay
     }
 
+    /// Records whether the job has a setup. One without options has no files, and therefore cannot run a setup.
+    pub(super) fn set_has_setup(&mut self, has_setup: bool) {
+        if let Some(extras) = &mut self.extras {
+            extras.has_setup = has_setup;
+        }
+    }
+
     /// The time that the worker allows for the job's setup, if it has one.
     #[inline]
     fn time_for_setup(&self) -> Duration {
-        let needs = |name| self.options().is_some_and(|options| options.needs.has_name(name));
-        let has_setup = needs(mutirao_wire::setup::NEED) || needs(mutirao_wire::conda::NEED);
+        let has_setup = self.extras.as_ref().is_some_and(|extras| extras.has_setup);
         if has_setup { mutirao_conventions::time_limits::max_setup_time(self.timeout()) } else { Duration::ZERO }
     }
 

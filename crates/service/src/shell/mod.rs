@@ -33,6 +33,7 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::STDIN_FILE;
 use mutirao_wire::slots::{CIRCLE_METHOD, CONFINED_METHOD, GUEST_METHOD, ISOLATED_METHOD};
+use mutirao_wire::software::ShellFeatures;
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::{InvalidInput, Json, ServiceOffer, shell};
 use serde_json::Value;
@@ -121,16 +122,14 @@ impl Service for ShellService {
         self.residents.evict_all();
     }
 
-    fn capabilities(&self) -> Vec<String> {
-        let mut names = crate::pythons::default_python_names(
+    fn shell_features(&self) -> Option<ShellFeatures> {
+        let [python, guest_python, circle_python] = crate::pythons::default_versions(
             self.policy_for("run"),
             self.policy_for(GUEST_METHOD),
             self.policy_for(CIRCLE_METHOD),
         );
-        if self.policy_for("run").is_none() && view::unavailable_reason().is_none() {
-            names.push(mutirao_wire::project::NEED_OWN_PATH.to_owned());
-        }
-        names
+        let own_path = self.policy_for("run").is_none() && view::unavailable_reason().is_none();
+        Some(ShellFeatures { conda: cfg!(unix), own_path, python, guest_python, circle_python })
     }
 
     fn call(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure> {

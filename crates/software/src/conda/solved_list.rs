@@ -5,7 +5,7 @@ use std::env::consts::{ARCH, OS};
 use std::io;
 
 use mutirao_client::files::bundle::parse_archive_name;
-use mutirao_wire::conda::{GLIBC, NEED};
+use mutirao_wire::conda::GLIBC;
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +21,7 @@ const OLDEST_GLIBC: u32 = 17;
 pub(crate) struct SolvedList {
     /// The id of the bundle.
     pub(crate) id: String,
+    #[serde(deserialize_with = "without_ignored_names")]
     pub(crate) needs: Vec<String>,
     /// The packages, in installation order.
     pub(crate) packages: Vec<Package>,
@@ -28,6 +29,12 @@ pub(crate) struct SolvedList {
     /// Set if the bundle was collected from an installed environment, instead of being solved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) installed: Option<InstalledState>,
+}
+
+fn without_ignored_names<'de, D: serde::Deserializer<'de>>(stored: D) -> Result<Vec<String>, D::Error> {
+    let mut names = Vec::<String>::deserialize(stored)?;
+    names.retain(|name| !mutirao_wire::needs::is_ignored_name(name));
+    Ok(names)
 }
 
 /// A package, as micromamba describes it. Fields that are not known yet are empty.
@@ -134,10 +141,10 @@ pub(crate) fn in_install_order(mut packages: Vec<Package>) -> Vec<Package> {
     placed
 }
 
-/// The capabilities that a worker needs for these packages, and for the wheels among `files`. `own_glibc` is this
+/// The named resources that a worker needs for these packages, and for the wheels among `files`. `own_glibc` is this
 /// machine's glibc minor version.
 pub(crate) fn needs(packages: &[Package], files: &[String], own_glibc: Option<u32>) -> Vec<String> {
-    let mut names = vec![NEED.to_owned(), format!("{OS}-{ARCH}")];
+    let mut names = vec![format!("{OS}-{ARCH}")];
     if OS == "linux" {
         let specs = packages.iter().flat_map(|package| &package.depends).filter_map(|spec| min_glibc(spec));
         let wheels = files.iter().filter_map(|file| {

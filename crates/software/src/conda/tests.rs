@@ -78,7 +78,7 @@ fn the_needed_c_library_is_the_newest_that_a_package_or_a_wheel_asks_for() {
         ("b", "linux_x86_64", "glibc-2-36"),
     ] {
         let wheels = [format!("wheels/w-1-py3-none-{tags}.whl")];
-        assert_eq!(solved_list::needs(&[package("a", &[spec])], &wheels, Some(36))[2], expected);
+        assert_eq!(solved_list::needs(&[package("a", &[spec])], &wheels, Some(36))[1], expected);
     }
 }
 

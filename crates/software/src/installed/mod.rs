@@ -23,7 +23,7 @@ use ignore::WalkBuilder;
 use mutirao_client::files::bundle::SoftwareBundle;
 use mutirao_os::{FileStamp, current_entry};
 use mutirao_wire::batch::digest;
-use mutirao_wire::conda::{BUNDLE, NEED_PYTHON_PARTS};
+use mutirao_wire::conda::BUNDLE;
 use mutirao_wire::setup::PYTHON_PREFIX;
 use python::BasePython;
 use serde::{Deserialize, Serialize};
@@ -256,9 +256,6 @@ impl InstalledEnvironment {
         set_fixed_times(dir)?;
         let bundle = SoftwareBundle::open(dir, Vec::new())?;
         let mut needs = needs(&packages, &bundle.paths(), wheels.glibc);
-        if !is_conda || wheels.has_pip() || !wheels.roots.is_empty() {
-            needs.push(NEED_PYTHON_PARTS.to_owned());
-        }
         needs.extend(worker_python.map(|minor| format!("{PYTHON_PREFIX}{minor}")));
         let list = SolvedList { id: bundle.id, needs, ..SolvedList::default() };
         Ok((list, InstalledState { fingerprint: 0, roots: wheels.roots, warnings }))

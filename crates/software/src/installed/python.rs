@@ -119,13 +119,6 @@ pub(super) struct CollectedWheels {
     pub(super) glibc: Option<u32>,
 }
 
-impl CollectedWheels {
-    /// Whether the bundle has its own pip.
-    pub(super) fn has_pip(&self) -> bool {
-        self.pip.is_some()
-    }
-}
-
 /// Those of the `files` in `site` that must stay in the lab unless a package has installed them.
 fn withheld_in<'a>(site: &Path, files: &[&'a PathBuf]) -> Vec<&'a PathBuf> {
     let installed = Privacy::new(site);

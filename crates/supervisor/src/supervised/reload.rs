@@ -4,7 +4,7 @@
 //!
 //! A *revision* is a hash of the worker's configuration.
 
-use mutirao_builders::setup::add_capabilities;
+use mutirao_builders::setup::add_software;
 use mutirao_lab::LabResult;
 use mutirao_lab::home::LabHome;
 use mutirao_lab::roster::MemberRole;
@@ -84,7 +84,7 @@ impl Reloader {
         }
         let WorkerOptions { mut setup, lifetime } = (self.cli.parse_worker)(next.arguments(home, MemberRole::Worker)?)?;
         if setup.services.allow_exec {
-            add_capabilities(&mut setup.protocols.resources, &setup.services.services);
+            add_software(&mut setup.protocols.resources, &setup.services.services);
         }
         controls.reload(WorkerReload {
             name: setup.name.unwrap_or_default(),

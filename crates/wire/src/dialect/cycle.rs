@@ -275,6 +275,7 @@ mod tests {
         let native = NativeWorker {
             name: "anna".to_owned(),
             slots: 4,
+            resources: None,
             services,
             jobs: vec![attempt()],
             epoch: None,

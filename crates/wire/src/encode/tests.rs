@@ -357,7 +357,7 @@ pub(crate) fn worker_alive() -> impl Strategy<Value = WorkerAlive> {
     let native =
         (name(), 0..=MAX_SLOTS, vec(offer(), 0..3), vec(attempt(), 0..3), of(loans::epoch()), of(loans::loan_id()))
             .prop_map(|(name, slots, services, jobs, epoch, loan_id)| {
-                Box::new(NativeWorker { name, slots, services, jobs, epoch, loan_id })
+                Box::new(NativeWorker { name, slots, resources: None, services, jobs, epoch, loan_id })
             });
     let listens = (of(address()), 1..=u16::MAX).prop_map(|(at, port)| Listens { host: at.map(|at| at.host), port });
     (server_id(), of(key()), of(listens), of(native)).prop_map(|(worker, owner, listens, native)| WorkerAlive {
@@ -709,6 +709,7 @@ fn the_longest_results_sentences_and_offers_fit_a_line() {
     let native = NativeWorker {
         name: "n".to_owned(),
         slots: MAX_SLOTS,
+        resources: None,
         services: vec![offer.clone(); MAX_SERVICES],
         jobs: vec![attempt; 2 * MAX_SLOTS as usize],
         epoch: None,

@@ -6,9 +6,8 @@
 use std::time::Duration;
 
 use crate::declaration::schema::{FieldSchema, Schema, field};
-use crate::needs::MAX_NEEDED;
 use crate::option_table::JOB_OPTIONS;
-use crate::{Body, InvalidInput, JobOptions, MAX_WAIT, NEWER_JOBS, checkpoint, preemption};
+use crate::{Body, JobOptions, MAX_WAIT, NEWER_JOBS};
 
 /// Something that a job can require of its master, and that version 0.1 lacks.
 ///
@@ -85,28 +84,6 @@ impl Body {
     }
 }
 
-/// The capabilities that a master also writes into a job's `NEEDS`, under these names. A lender or backup of an earlier
-/// release then finds no worker for the job, instead of running it without its options.
-const AS_NEEDS: [(Capability, &str); 2] =
-    [(Capability::Checkpoints, checkpoint::NEED), (Capability::Preemption, preemption::NEED)];
-
-impl JobOptions {
-    /// Adds the internal needs that a new job's options imply. Fails if the job would have too many names.
-    #[doc(hidden)]
-    pub fn add_implied_needs(&mut self) -> Result<(), InvalidInput> {
-        for (capability, need) in AS_NEEDS {
-            let rows = JOB_OPTIONS.iter().filter(|option| option.capability.is_some_and(|(own, _)| own == capability));
-            if rows.clone().filter_map(|option| option.capability).any(|(_, applies)| applies(self)) {
-                self.needs = self.needs.with_name(need).ok_or_else(|| {
-                    let keys = Vec::from_iter(rows.map(|option| format!("`{}`", option.key))).join(" or ");
-                    format!("a job with {keys} may have at most {} names in `NEEDS`", MAX_NEEDED - 1)
-                })?;
-            }
-        }
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -136,18 +113,6 @@ mod tests {
             all.push(field);
             assert_eq!((required(field), required(&all.join(","))), (Some(capability), Some(capability)), "{field}");
         }
-    }
-
-    #[test]
-    fn options_that_lenders_must_obey_take_one_of_the_names_in_needs() {
-        let mut options = JobOptions { preemptible: true, checkpoint: Some("a".to_owned()), ..JobOptions::default() };
-        options.add_implied_needs().unwrap();
-        assert_eq!(options.needs.to_string(), "a worker that supports checkpoints and sharing");
-        options.needs = options.needs.with_named("a b c d e f g".split(' ')).unwrap();
-        assert_eq!(
-            options.add_implied_needs().unwrap_err().to_string(),
-            "a job with `GPU_MEMORY` or `PREEMPTIBLE` may have at most 7 names in `NEEDS`"
-        );
     }
 
     #[test]

@@ -1,9 +1,5 @@
 //! The job options `CHECKPOINT` (the state that a command saves for its next attempt) and `STOP_WITHIN_MS` (its grace
 //! period after SIGTERM), and the names under which checkpoints are stored.
-//!
-//! A master adds [`NEED`] to the needs of a job with either option. Workers do not list that need among their
-//! resources, but announce support in a separate field, which earlier releases ignore. So a master, lender or backup
-//! running an earlier release finds no worker for the job, and cannot run it without these options.
 
 use std::time::Duration;
 
@@ -12,16 +8,6 @@ use serde::{Deserialize, Serialize};
 use crate::declaration::declare::codec;
 use crate::declaration::schema::Schema;
 use crate::{JobId, JobOptions};
-
-/// The need that is added to a job with `CHECKPOINT` or `STOP_WITHIN_MS`.
-pub const NEED: &str = "mutirao-checkpoints";
-
-/// The need that is added to a job whose checkpoint has several paths.
-pub const NEED_PATHS: &str = "mutirao-checkpoint-paths";
-
-/// The need of a resident command with a checkpoint. A worker that has it also meets [`NEED_PATHS`] and
-/// [`crate::setup::NEED_OUTPUTS`].
-pub const NEED_RESIDENT: &str = "mutirao-resident-checkpoints";
 
 /// The metadata file in a saved checkpoint, for the next worker. It is not one of the job's own files.
 pub const NOTES_FILE: &str = ".mutirao-checkpoint";

@@ -4,14 +4,6 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The named resource that a job with a conda environment requires. A worker that has it also supports setups and
-/// datasets.
-pub const NEED: &str = "mutirao-conda";
-
-/// The additional named resource that a job requires if its bundle has its own pip, has [`PROJECTS`], or has no conda
-/// packages. Older workers do not support these bundles.
-pub const NEED_PYTHON_PARTS: &str = "mutirao-software";
-
 /// The bundle's directory with the source files of editable packages. A worker updates it without reinstalling the rest.
 pub const PROJECTS: &str = "projects";
 

@@ -1,7 +1,6 @@
 //! The GPUs of a worker, as it reports them to its master and as the master lists them.
 //!
 //! Each unit of the counted resource [`GPU`] is one card. A job takes whole cards, or with `GPU_MEMORY` a part of each.
-//! [`crate::preemption::NEED`] keeps such a job away from earlier releases.
 
 use crate::Attempt;
 use crate::declaration::declare::{Flat, Sparse, declare};

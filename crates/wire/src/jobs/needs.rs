@@ -6,16 +6,16 @@
 use std::fmt;
 use std::sync::Arc;
 
+use super::command::ImpliedNeeds;
 use super::gpus::{GPU, Gpu};
-use super::{checkpoint, preemption};
-use crate::declaration::codecs::{InRange, ServiceList};
+use super::software::ShellFeatures;
+use crate::declaration::codecs::InRange;
 use crate::declaration::declare::{Codec, Declared, FieldValue, Flat, NodeName, PlainCodec, Sparse, codec, declare};
 use crate::declaration::parts::{FieldError, JsonParts};
 use crate::declaration::schema::Schema;
 use crate::encode::ObjectWriter;
 use crate::{
-    Attempt, Capability, InvalidInput, JobOptions, MAX_QUOTE, MAX_SLOTS, MAX_TERM, NativeWorker, ServiceName,
-    ServiceOffer, Submit, quote,
+    Attempt, Capability, InvalidInput, JobOptions, MAX_QUOTE, MAX_SLOTS, MAX_TERM, ServiceName, Submit, quote,
 };
 
 /// The maximum number of named resources that one job can require.
@@ -27,9 +27,11 @@ pub const MAX_COUNT: u32 = 1024;
 /// The maximum memory of a job or worker, in bytes: 2^53 - 1, the largest integer that all JSON parsers read exactly.
 pub const MAX_MEMORY: u64 = MAX_TERM;
 
-/// The prefix of internal needs, which keep a job away from workers of earlier releases. Users did not type them, so
-/// they are not displayed.
-pub const INTERNAL_PREFIX: &str = "mutirao-";
+/// Whether a resource name is one of those that are ignored. Stored jobs and bundles have them, and clients may send
+/// them, for what [`ImpliedNeeds`] now derives.
+pub fn is_ignored_name(name: &str) -> bool {
+    name.starts_with("mutirao-")
+}
 
 /// A sorted list of at most `MOST` lower-case resource names, each with an optional count. Encoded as
 /// `["gpu=2","linux"]`.
@@ -37,7 +39,7 @@ pub const INTERNAL_PREFIX: &str = "mutirao-";
 pub struct NamedAmounts<const MOST: usize>(Vec<(ServiceName, Option<u32>)>);
 
 impl<const MOST: usize> NamedAmounts<MOST> {
-    /// Adds `NAME` or `NAME=COUNT`.
+    /// Adds `NAME` or `NAME=COUNT`, unless the name is [ignored](is_ignored_name).
     ///
     /// # Errors
     /// Fails without adding anything if `text` is malformed, the name is a duplicate, or the list is full.
@@ -46,6 +48,9 @@ impl<const MOST: usize> NamedAmounts<MOST> {
         let (name, count) = text.split_once('=').map_or((text, None), |(name, count)| (name, Some(count)));
         let name = ServiceName::new(name.to_ascii_lowercase())
             .ok_or_else(|| wrong("is not NAME or NAME=COUNT; expected a name of 1 to 64 letters, digits, _ and -"))?;
+        if is_ignored_name(name.as_str()) {
+            return Ok(());
+        }
         if matches!(name.as_str(), "slots" | "memory") {
             return Err(wrong(&format!("has a reserved name; use --{name} instead")).into());
         }
@@ -110,7 +115,7 @@ impl<const MOST: usize> Codec<NamedAmounts<MOST>> for AmountList {
 }
 
 declare! {
-    /// The fields of [`Needs`].
+    /// The [`Needs`] that a client states.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
     pub struct NeedsFields {
         /// `SLOTS`: how many slots of one worker the job takes. Default 1.
@@ -124,6 +129,15 @@ declare! {
         pub gpu_memory: Option<u64> = "GPU_MEMORY" as InRange<1, MAX_MEMORY>,
     }
 
+    /// The content of [`Needs`].
+    #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+    pub struct AllNeeds {
+        /// What the client has stated.
+        pub stated: NeedsFields = "" as Flat,
+        /// `IMPLIED`: what the job's master has derived.
+        pub implied: ImpliedNeeds = "IMPLIED" as Sparse,
+    }
+
     /// A worker's resources other than slots, and its lending policy. Only workers that support the job options added
     /// after version 0.1 report them.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -132,6 +146,8 @@ declare! {
         pub memory: u64 = "MEMORY",
         /// `NAMED`: the worker's named resources.
         pub named: NamedAmounts<MAX_WORKER_RESOURCES> = "NAMED" as AmountList,
+        /// `SHELL`: present if the worker has the built-in `shell` service.
+        pub shell: Option<ShellFeatures> = "SHELL",
         /// `TERMS`: the worker supports lending policies, so its master must tell it which jobs are guests.
         pub terms: bool = "TERMS" as Sparse,
         /// `NOT_LENT`: why the worker is not accepting guests at the moment.
@@ -225,11 +241,32 @@ impl AttemptNeeds {
 
 /// A job's resource requirements. The default is one slot on any worker. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Needs(Option<Arc<NeedsFields>>);
+pub struct Needs(Option<Arc<AllNeeds>>);
 
 impl Needs {
+    fn new(stated: NeedsFields, implied: ImpliedNeeds) -> Needs {
+        let all = AllNeeds { stated, implied };
+        Needs((all != AllNeeds::default()).then(|| Arc::new(all)))
+    }
+
     fn from_fields(fields: NeedsFields) -> Needs {
-        Needs((fields != NeedsFields::default()).then(|| Arc::new(fields)))
+        Needs::new(fields, ImpliedNeeds::default())
+    }
+
+    fn with_fields(&self, fields: NeedsFields) -> Needs {
+        Needs::new(fields, self.implied())
+    }
+
+    #[inline]
+    fn stated(&self) -> Option<&NeedsFields> {
+        self.0.as_deref().map(|all| &all.stated)
+    }
+
+    /// What the job's command and options require. Only the result of [`Needs::for_job`] has any.
+    #[doc(hidden)]
+    #[inline]
+    pub fn implied(&self) -> ImpliedNeeds {
+        self.0.as_ref().map_or_else(ImpliedNeeds::default, |all| all.implied)
     }
 
     /// Whether one slot was requested explicitly. Unlike the default of one slot, that limits a command's number of
@@ -237,46 +274,46 @@ impl Needs {
     #[doc(hidden)]
     #[inline]
     pub fn has_explicit_single_slot(&self) -> bool {
-        self.0.as_ref().is_some_and(|fields| fields.slots == Some(1))
+        self.stated().is_some_and(|fields| fields.slots == Some(1))
     }
 
     /// These needs normalised for placement, where an explicit single slot is the same as the default.
     fn for_placement(&self) -> Needs {
         if self.has_explicit_single_slot() {
-            Needs::from_fields(NeedsFields { slots: None, ..self.fields() })
+            self.with_fields(NeedsFields { slots: None, ..self.fields() })
         } else {
             self.clone()
         }
     }
 
     pub(crate) fn fields(&self) -> NeedsFields {
-        self.0.as_deref().cloned().unwrap_or_default()
+        self.stated().cloned().unwrap_or_default()
     }
 
     /// Sets the number of slots, all on one worker. A master accepts 1 to 1024.
     #[must_use]
     pub fn with_slots(self, slots: u32) -> Needs {
-        Needs::from_fields(NeedsFields { slots: Some(slots), ..self.fields() })
+        self.with_fields(NeedsFields { slots: Some(slots), ..self.fields() })
     }
 
     /// Sets the memory in bytes. A master accepts 1 to 2^53 - 1.
     #[must_use]
     pub fn with_memory(self, bytes: u64) -> Needs {
-        Needs::from_fields(NeedsFields { memory: Some(bytes), ..self.fields() })
+        self.with_fields(NeedsFields { memory: Some(bytes), ..self.fields() })
     }
 
     /// Returns a copy with the memory requirement set, in bytes, or cleared.
     #[doc(hidden)]
     #[must_use]
     pub fn with_memory_or_none(&self, memory: Option<u64>) -> Needs {
-        Needs::from_fields(NeedsFields { memory, ..self.fields() })
+        self.with_fields(NeedsFields { memory, ..self.fields() })
     }
 
     /// Sets the memory in bytes that the job needs on a GPU, which it may then share with other such jobs. A master
     /// accepts 1 to 2^53 - 1.
     #[must_use]
     pub fn with_gpu_memory(self, bytes: u64) -> Needs {
-        Needs::from_fields(NeedsFields { gpu_memory: Some(bytes), ..self.fields() })
+        self.with_fields(NeedsFields { gpu_memory: Some(bytes), ..self.fields() })
     }
 
     /// Returns a copy that takes its GPUs whole, whatever their size.
@@ -286,18 +323,9 @@ impl Needs {
         if self.gpu_memory().is_none() {
             return self.clone();
         }
-        let mut fields = NeedsFields { gpu_memory: None, ..self.without_name(preemption::NEED).fields() };
+        let mut fields = NeedsFields { gpu_memory: None, ..self.fields() };
         fields.named.set_count(GPU, self.gpu_count() as usize);
-        Needs::from_fields(fields)
-    }
-
-    /// Returns a copy that does not require `name`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn without_name(&self, name: &str) -> Needs {
-        let mut fields = self.fields();
-        fields.named.remove(name);
-        Needs::from_fields(fields)
+        self.with_fields(fields)
     }
 
     /// Replaces the named resources. Each is `NAME` or `NAME=COUNT`.
@@ -307,40 +335,31 @@ impl Needs {
     pub fn with_named(self, texts: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Needs, String> {
         let mut named = NamedAmounts::default();
         texts.into_iter().try_for_each(|text| named.add(text.as_ref()))?;
-        Ok(Needs::from_fields(NeedsFields { named, ..self.fields() }))
+        Ok(self.with_fields(NeedsFields { named, ..self.fields() }))
     }
 
     /// Returns a copy that also requires `name`. `None` if that would be too many names.
     #[doc(hidden)]
     pub fn with_name(&self, name: &str) -> Option<Needs> {
         let mut fields = self.fields();
-        (self.has_name(name) || fields.named.add(name).is_ok()).then(|| Needs::from_fields(fields))
-    }
-
-    /// Whether the job requires this named resource.
-    #[doc(hidden)]
-    pub fn has_name(&self, name: &str) -> bool {
-        self.named().iter().any(|(own, _)| own.as_str() == name)
-    }
-
-    fn has_checkpoints(&self) -> bool {
-        self.has_name(checkpoint::NEED)
+        let has_name = self.named().iter().any(|(own, _)| own.as_str() == name);
+        (has_name || fields.named.add(name).is_ok()).then(|| self.with_fields(fields))
     }
 
     /// How many slots the job takes.
     #[inline]
     pub fn slots(&self) -> u32 {
-        self.0.as_ref().and_then(|fields| fields.slots).unwrap_or(1)
+        self.stated().and_then(|fields| fields.slots).unwrap_or(1)
     }
 
     /// The memory reserved for the job, in bytes, if any.
     pub fn memory(&self) -> Option<u64> {
-        self.0.as_ref()?.memory
+        self.stated()?.memory
     }
 
     /// The memory reserved for the job on each of its GPUs, in bytes. `None` if it needs no GPU, or whole ones.
     pub fn gpu_memory(&self) -> Option<u64> {
-        self.0.as_ref()?.gpu_memory
+        self.stated()?.gpu_memory
     }
 
     /// How many GPUs the job needs, whole or in part.
@@ -352,7 +371,7 @@ impl Needs {
 
     /// The required named resources in lower case, each with its optional count.
     pub fn named(&self) -> &[(ServiceName, Option<u32>)] {
-        self.0.as_ref().map_or(&[], |fields| fields.named.all())
+        self.stated().map_or(&[], |fields| fields.named.all())
     }
 
     /// Whether any worker can run the job, including older and third-party ones.
@@ -362,35 +381,34 @@ impl Needs {
         self.0.is_none()
     }
 
-    /// Whether the job requires several slots, memory, or a named resource other than checkpoint support.
+    /// Whether the job requires several slots, memory, a named resource, or the built-in `shell` service.
     #[doc(hidden)]
     #[inline]
     pub fn is_large(&self) -> bool {
-        self.0.as_deref().is_some_and(|NeedsFields { slots, memory, named, gpu_memory }| {
+        self.0.as_deref().is_some_and(|AllNeeds { stated, implied }| {
+            let NeedsFields { slots, memory, named, gpu_memory } = stated;
             slots.unwrap_or(1) != 1
                 || memory.is_some()
                 || gpu_memory.is_some()
-                || named.all().len() > usize::from(self.has_checkpoints())
+                || !named.all().is_empty()
+                || implied.shell
         })
     }
 
-    /// The needs by which a job is placed. A job with an option that version 0.1 lacks needs a worker that reports its
-    /// [`WorkerResources`].
+    /// The needs by which a job is placed: those that it states, and its [`ImpliedNeeds`]. It reads a command's `PARAMS`.
+    /// A job with an option that version 0.1 lacks needs a worker that reports its [`WorkerResources`].
     #[doc(hidden)]
     #[inline]
     pub fn for_job(submit: &Submit, options: Option<&JobOptions>) -> Needs {
+        let implied = ImpliedNeeds::of_job(submit, options);
         match options {
-            Some(options) if options.preemptible && options.needs.gpu_memory().is_none() => {
-                let needs = options.needs.without_name(preemption::NEED);
-                Needs::for_job(submit, Some(&JobOptions { needs, preemptible: false, ..options.clone() }))
+            _ if implied != ImpliedNeeds::default() => {
+                Needs::new(options.map(|options| options.needs.for_placement().fields()).unwrap_or_default(), implied)
             }
-            // An earlier release stored this job's replica without its checkpoint options. Return a need that no worker
-            // meets, so that this master never runs the job.
-            Some(options) if options.needs.has_checkpoints() && options.stop_grace_period().is_none() => {
-                Needs::default().with_named(["a-master-that-knows-its-checkpoint"]).expect("it is a name")
-            }
-            Some(options) if options.needs.is_large() || options.needs.has_checkpoints() => {
-                options.needs.for_placement()
+            Some(options) if options.needs.is_large() => options.needs.for_placement(),
+            // Any worker can stop a job.
+            Some(options) if options.preemptible => {
+                Needs::for_job(submit, Some(&JobOptions { preemptible: false, ..options.clone() }))
             }
             _ => Needs(Capability::required_by(submit.timeout, options).map(|_| Arc::default())),
         }
@@ -407,11 +425,10 @@ impl fmt::Display for Needs {
         let slots = slots.filter(|slots| *slots > 1).map(|slots| format!("{slots} slots"));
         let memory = memory.map(|bytes| format!("{} of memory", size_text(bytes)));
         let gpu_memory = gpu_memory.map(|bytes| format!("{} of GPU memory", size_text(bytes)));
-        let (internal, stated): (Vec<_>, Vec<_>) = named.texts().partition(|text| text.starts_with(INTERNAL_PREFIX));
-        let parts: Vec<String> = slots.into_iter().chain(memory).chain(gpu_memory).chain(stated).collect();
-        if parts.is_empty() && !internal.is_empty() {
-            let features = Vec::from_iter(internal.iter().map(|text| text.trim_start_matches(INTERNAL_PREFIX)));
-            return write!(f, "a worker that supports {}", features.join(" and "));
+        let mut parts: Vec<String> = slots.into_iter().chain(memory).chain(gpu_memory).chain(named.texts()).collect();
+        // Beside stated needs, name only the one that many workers lack.
+        if parts.is_empty() || self.implied().own_path {
+            parts.extend(self.implied().text().map(str::to_owned));
         }
         f.write_str(&if parts.is_empty() { "1 slot".to_owned() } else { parts.join(", ") })
     }
@@ -421,9 +438,9 @@ impl fmt::Display for Needs {
 impl fmt::Display for WorkerResources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "memory={}", size_text(self.memory))?;
-        let shown = self.named.texts().filter(|text| !text.starts_with(INTERNAL_PREFIX));
         // List glibc last: it is the least interesting, but would sort before `gpu`.
-        let (library, others): (Vec<_>, Vec<_>) = shown.partition(|text| text.starts_with(super::conda::GLIBC));
+        let (library, others): (Vec<_>, Vec<_>) =
+            self.named.texts().partition(|text| text.starts_with(super::conda::GLIBC));
         others.iter().chain(&library).try_for_each(|text| write!(f, " {text}"))
     }
 }
@@ -452,7 +469,7 @@ codec! {
         schema(Schema::Flat(NeedsFields::FIELDS))
         read(parts, _) { NeedsFields::read(parts).map(Needs::from_fields) }
         write(needs, _, object) {
-            match &needs.0 {
+            match needs.stated() {
                 Some(fields) => fields.write(object),
                 None => object,
             }
@@ -462,26 +479,21 @@ codec! {
     /// [`Needs`] as a nested object, omitted if any worker will do. An empty object requires a worker that reports its
     /// [`WorkerResources`].
     NestedNeeds for Needs {
-        read(parts, key) { Ok(Needs(<PlainCodec as Codec<Option<NeedsFields>>>::read(parts, key)?.map(Arc::new))) }
+        read(parts, key) { Ok(Needs(<PlainCodec as Codec<Option<AllNeeds>>>::read(parts, key)?.map(Arc::new))) }
         write(needs, key, object) {
-            <PlainCodec as Codec<Option<NeedsFields>>>::write(&needs.0.as_deref().cloned(), key, object)
+            <PlainCodec as Codec<Option<AllNeeds>>>::write(&needs.0.as_deref().cloned(), key, object)
         }
     }
 
-    /// `SERVICES` and `HAS` of a worker. [`NativeWorker`] is part of the public API and cannot gain fields, so in
-    /// memory the [`WorkerResources`] are carried as its last service offer. That offer's name is their JSON, which is
-    /// never a valid service name.
-    ServicesAndResources for Vec<ServiceOffer> {
-        schema(<ServiceList as Codec<Vec<ServiceOffer>>>::SCHEMA)
-        read(parts, key) {
-            let mut offers = ServiceList::read(parts, key)?;
-            offers.extend(parts.value("HAS")?.and_then(WorkerResources::read_json).map(|resources| resources.as_offer()));
-            Ok(offers)
-        }
-        write(offers, key, object) {
-            let Some(resources) = offers.last().and_then(WorkerResources::from_offer) else { return ServiceList::write(offers, key, object) };
-            let object = <PlainCodec as Codec<WorkerResources>>::write(&resources, "HAS", object);
-            ServiceList::write(&offers[..offers.len() - 1].to_vec(), key, object)
+    /// `HAS` of a worker. One that cannot be read counts as absent, so that the worker still gets plain jobs.
+    LenientResources for Option<Box<WorkerResources>> {
+        schema(<PlainCodec as Codec<Option<WorkerResources>>>::SCHEMA)
+        read(parts, key) { Ok(parts.value(key)?.and_then(WorkerResources::read_json).map(Box::new)) }
+        write(resources, key, object) {
+            match resources {
+                Some(resources) => <PlainCodec as Codec<WorkerResources>>::write(resources, key, object),
+                None => object,
+            }
         }
     }
 }
@@ -492,21 +504,23 @@ impl WorkerResources {
         self.trusted_circles.iter().any(|trusted| trusted == circle)
     }
 
-    /// Removes what can wait until the master is known to be native: the variables, the GPUs, and the named resources if
-    /// the rest exceeds `max_bytes` as JSON. Returns whether anything was removed.
+    /// Removes what can wait until the master is known to be native: the variables, the GPUs, the features of `shell`,
+    /// and with either of these two, or if the rest exceeds `max_bytes` as JSON, the named resources. Returns whether
+    /// anything was removed.
     pub fn shorten(&mut self, max_bytes: usize) -> bool {
         let had_variables = !std::mem::take(&mut self.variables).is_empty();
         let had_gpus = !std::mem::take(&mut self.gpus).is_empty();
+        let had_shell = self.shell.take().is_some();
         if had_gpus {
-            // Otherwise the master would place jobs by the count, before it knows the GPUs.
-            self.named = Default::default();
             self.are_gpus_detected = false;
         }
-        let is_too_long = self.as_offer().name.as_str().len() > max_bytes;
-        if is_too_long {
+        // A master takes the named resources for the sign that the report is complete. It would otherwise place jobs by
+        // the count of GPUs before it knows them, and tell users that software is missing.
+        let drops_names = had_gpus || had_shell || self.json_text().len() > max_bytes;
+        if drops_names {
             self.named = Default::default();
         }
-        had_variables || had_gpus || is_too_long
+        had_variables || drops_names
     }
 
     /// The resources as others than the worker's master get them.
@@ -518,32 +532,6 @@ impl WorkerResources {
     /// Whether the worker is a desktop whose lending policy applies to this user's jobs.
     pub fn covers(&self, user: &str) -> bool {
         self.owners.as_ref().is_some_and(|owners| owners.iter().all(|owner| owner != user))
-    }
-
-    /// Encodes the resources as a dummy service entry. A worker appends it to the services of its [`NativeWorker`], and
-    /// the codec sends it as `HAS`.
-    pub fn as_offer(&self) -> ServiceOffer {
-        ServiceOffer { name: ServiceName::unchecked(&self.json_text()), methods: Vec::new(), idempotent: Vec::new() }
-    }
-
-    fn from_offer(offer: &ServiceOffer) -> Option<WorkerResources> {
-        Some(offer.name.as_str()).filter(|name| name.starts_with('{')).and_then(WorkerResources::read_json)
-    }
-}
-
-impl NativeWorker {
-    /// Removes and returns the resources (`HAS`) carried in the service list. `None` for an older worker.
-    #[doc(hidden)]
-    pub fn take_resources(&mut self) -> Option<WorkerResources> {
-        let resources = WorkerResources::from_offer(self.services.last()?)?;
-        self.services.pop();
-        Some(resources)
-    }
-
-    /// The names of the worker's services, without the dummy entry that carries its resources.
-    #[doc(hidden)]
-    pub fn service_names(&self) -> impl Iterator<Item = &ServiceName> + Clone {
-        self.services.iter().map(|offer| &offer.name).filter(|name| !name.as_str().starts_with('{'))
     }
 }
 
@@ -615,9 +603,29 @@ mod tests {
         let (body, line) = round_trip(&format!(r#"{{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":2,{fields}}}"#));
         assert!(line.contains(fields), "{line}");
         let Body::WorkerAlive(alive) = body else { panic!("{body:?}") };
-        let mut native = alive.native.unwrap();
-        assert_eq!(native.service_names().count(), 1);
-        assert_eq!(native.take_resources().unwrap().to_string(), "memory=1K gpu=2");
-        assert_eq!((native.take_resources(), native.services.len()), (None, 1));
+        let native = alive.native.unwrap();
+        assert_eq!((native.resources.unwrap().to_string().as_str(), native.services.len()), ("memory=1K gpu=2", 1));
+    }
+
+    #[test]
+    fn ignored_names_neither_count_nor_restrict_a_job() {
+        let needs = r#"["mutirao-setup","a","b","c","d","e","f","g","h","Mutirao-own-path"]"#;
+        let (body, line) = round_trip(&format!(r#"{{"TASK":"SUBMIT","SERVICE":"shell","NEEDS":{needs}}}"#));
+        let Body::SubmitWith(with) = body else { panic!("{body:?}") };
+        assert!(!line.contains("mutirao-"), "{line}");
+        assert_eq!(super::Needs::for_job(&with.submit, Some(&with.options)).to_string(), "a, b, c, d, e, f, g, h");
+    }
+
+    #[test]
+    fn implied_needs_reach_a_lender_and_cannot_be_submitted() {
+        let params = r#"{"project":{"root":"/a","needs_own_path":true}}"#;
+        let fields = format!(r#""PARAMS":{params},"NEEDS":["a"],"IMPLIED":{{"CONDA":true}}"#);
+        let (body, _) = round_trip(&format!(r#"{{"TASK":"SUBMIT","SERVICE":"shell",{fields}}}"#));
+        let Body::SubmitWith(with) = body else { panic!("{body:?}") };
+        assert_eq!(with.options.needs.implied(), Default::default());
+        let needs = super::Needs::for_job(&with.submit, Some(&with.options)).with_memory(1024);
+        assert_eq!(needs.to_string(), "1K of memory, a, a worker that can show the project at its own path");
+        let sent = super::FieldValue::json_text(needs.0.as_deref().unwrap());
+        assert_eq!(sent, r#"{"MEMORY":1024,"NEEDS":["a"],"IMPLIED":{"SHELL":true,"OWN_PATH":true}}"#);
     }
 }

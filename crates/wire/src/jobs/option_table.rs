@@ -31,9 +31,8 @@
 //! The options of one release share a capability. The first of them declares it in `capability.rs`, and lists its flag
 //! under HELLO in `protocol.md`. Word its error text so that it also covers the release's other options.
 //!
-//! If an older worker, lender or backup must not run the job without the option, add an internal need that newer
-//! workers meet (`AS_NEEDS` in `capability.rs`). To let `retry` change an option, add `.retry(HELP)` to its row, and
-//! its key to `RetryOptions` and `Revision`.
+//! If only some workers can obey the option, add it to `ImpliedNeeds`. To let `retry` change an option, add
+//! `.retry(HELP)` to its row, and its key to `RetryOptions` and `Revision`.
 
 use std::mem::take;
 use std::time::Duration;

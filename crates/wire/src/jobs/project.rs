@@ -5,12 +5,6 @@ use std::ops::Not;
 
 use serde::{Deserialize, Serialize};
 
-/// The named resource of a worker that gives jobs the layout of their project.
-pub const NEED: &str = "mutirao-project";
-
-/// The named resource of a worker that also shows its own lab's jobs their project at [`ProjectSpec::root`].
-pub const NEED_OWN_PATH: &str = "mutirao-own-path";
-
 /// The environment variable with the path at which a command sees the root of its project.
 pub const ROOT_VARIABLE: &str = "JOB_PROJECT";
 

@@ -2,8 +2,7 @@
 //! process serves one job after the other. Both are specified in the `PARAMS` of `shell.run`; `docs/protocol/setup.md`
 //! describes them.
 //!
-//! A *need* is a named resource that a job requires, and that only workers with the feature have. A *run* is the jobs
-//! that one invocation of a client submits.
+//! A *run* is the jobs that one invocation of a client submits.
 //!
 //! A master marks the origin of a result with the key of its job (`with_origin`). Worker ids would prove nothing,
 //! because a lender chooses them. A lender never sees the key, so a result without the right mark is not trusted.
@@ -11,15 +10,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{Json, MAX_JSON_BYTES};
-
-/// The need of a job with a setup. It keeps the job away from workers that would ignore the setup.
-pub const NEED: &str = "mutirao-setup";
-
-/// The need of a job whose setup has [`SetupSpec::once`].
-pub const NEED_ONCE: &str = "mutirao-setup-once";
-
-/// The need of a resident command with [`crate::command::ResidentRequest::has_outputs`].
-pub const NEED_OUTPUTS: &str = "mutirao-resident-outputs";
 
 /// The prefix of the named resource that a worker has for each Python version, such as `python3-11`.
 pub const PYTHON_PREFIX: &str = "python3-";

@@ -1,20 +1,25 @@
-//! The named resources that describe a worker's software, and the keys of `WHY` that tell a user when this software
+//! What a worker reports about its software, and the keys of `WHY` that tell a user when this software
 //! does not match a job.
 
-use crate::declaration::declare::{FieldValue, Sparse, declare};
-
-/// The prefix of the resource for the minor version that `python3` runs on the worker, such as
-/// `mutirao-runs-python3-11`.
-pub const RUNS_PYTHON: &str = "mutirao-runs-python3-";
-
-/// The prefix of the resource for the `python3` version that sandboxed guests get, if it differs from the worker's own.
-pub const GUESTS_PYTHON: &str = "mutirao-guests-python3-";
-
-/// Like `GUESTS_PYTHON`, for guests from a circle that the worker does not trust, if they get a different version from
-/// other guests.
-pub const CIRCLES_PYTHON: &str = "mutirao-circles-python3-";
+use crate::declaration::declare::{FieldValue, NodeName, Sparse, declare};
 
 declare! {
+    /// What a worker's built-in `shell` service can do.
+    #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+    pub struct ShellFeatures {
+        /// `CONDA`: it can install environments.
+        pub conda: bool = "CONDA" as Sparse,
+        /// `OWN_PATH`: it can show its own lab's jobs their project at the project's own path.
+        pub own_path: bool = "OWN_PATH" as Sparse,
+        /// `PYTHON`: the version that `python3` runs, such as `3.11`.
+        pub python: Option<String> = "PYTHON" as NodeName,
+        /// `GUEST_PYTHON`: the version that sandboxed guests get, if it differs from `PYTHON`.
+        pub guest_python: Option<String> = "GUEST_PYTHON" as NodeName,
+        /// `CIRCLE_PYTHON`: the version for guests from a circle that the worker does not trust, if it differs from
+        /// that of other guests.
+        pub circle_python: Option<String> = "CIRCLE_PYTHON" as NodeName,
+    }
+
     /// Extra keys of the answer to `WHY`, for a command in a batch, a job that depends on its worker's software, or one
     /// that is kept from neighbours.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

@@ -18,10 +18,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::Json;
 
-/// The named resource that a job with inherited variables requires. It keeps the job away from older workers, which
-/// would ignore the variables.
-pub const NEED: &str = "mutirao-inherit-env";
-
 /// The key in a command's result that holds its [`TerminalDifferences`].
 pub const DIFFERENCES: &str = "DIFFERENCES";
 

@@ -76,8 +76,10 @@ declare! {
         pub epoch: Option<Epoch> = "EPOCH",
         /// `LOAN_ID` of the loan under which the worker is serving this master.
         pub loan_id: Option<LoanId> = "LOAN_ID",
+        /// `HAS`: the worker's other resources. Without them, it gets only jobs that any worker can run.
+        pub resources: Option<Box<crate::needs::WorkerResources>> = "HAS" as crate::needs::LenientResources,
         /// `SERVICES` that the worker offers, at most 256.
-        pub services: Vec<ServiceOffer> = "SERVICES" | "HAS" as crate::needs::ServicesAndResources,
+        pub services: Vec<ServiceOffer> = "SERVICES" as crate::declaration::codecs::ServiceList,
         /// `JOBS`: the worker's running and unacknowledged attempts, as `"<JOB_ID>/<ATTEMPT>"`. After a reconnect, the
         /// master resends any assignment missing from this list, and does not reassign the listed ones.
         pub jobs: Vec<Attempt> = "JOBS" as AttemptList<false>,

@@ -190,7 +190,7 @@ def ask(request: dict[str, Any]) -> str:
 
 def has_worker() -> bool:
     try:
-        return "mutirao-conda" in ask({"TASK": "WORKERS"})
+        return '"CONDA":true' in ask({"TASK": "WORKERS"})
     except ConnectionError:
         return False
 
@@ -357,9 +357,27 @@ def make(introduction: str, cases: list[Case]) -> int:
     return 0
 
 
-def holds(fact: str, expected: list[str], found: list[str]) -> bool:
-    expected = without_call_digests(expected)
-    found = without_call_digests(found)
+def without_ignored_needs(line: str) -> str:
+    """A line of 0.4.0 without the needs `mutirao-*`, which masters drop."""
+
+    def others(found: re.Match[str]) -> str:
+        names = [name for name in json.loads(found[1]) if not name.startswith("mutirao-")]
+        return f" NEEDS={json.dumps(names, separators=(',', ':'))}" if names else ""
+
+    return re.sub(r" NEEDS=(\[[^]]*\])", others, line)
+
+
+def without_settings_digests(lines: list[str], stored: list[str]) -> list[str]:
+    """Masks the fourth part of an identity, the digest of its limits, where that of 0.4.0 covered such a need."""
+    # The master added that of checkpoints itself.
+    changed = {at for at, line in enumerate(stored) if re.search(r' NEEDS=\[[^]]*"mutirao-(?!checkpoints")', line)}
+    pattern = r'(IDENTITY="(?:\w+-){3})\w+'
+    return [re.sub(pattern, r"\1<limits>", line) if at in changed else line for at, line in enumerate(lines)]
+
+
+def holds(fact: str, stored: list[str], found: list[str]) -> bool:
+    expected = without_call_digests(without_settings_digests(list(map(without_ignored_needs, stored)), stored))
+    found = without_call_digests(without_settings_digests(found, stored))
     print("ok    " if found == expected else "FAILED", fact, flush=True)
     for line in difflib.unified_diff(expected, found, "0.4.0", "now", lineterm=""):
         print("  ", line)

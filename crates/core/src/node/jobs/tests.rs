@@ -185,8 +185,15 @@ fn the_wait_reason_mentions_draining_workers() {
         let name = ServiceName::new("x").unwrap();
         let methods = vec![ServiceName::run()];
         let services = vec![ServiceOffer { name, methods, idempotent: Vec::new() }];
-        let native =
-            NativeWorker { name: "w".to_owned(), slots, services, jobs: Vec::new(), epoch: None, loan_id: None };
+        let native = NativeWorker {
+            name: "w".to_owned(),
+            slots,
+            resources: None,
+            services,
+            jobs: Vec::new(),
+            epoch: None,
+            loan_id: None,
+        };
         let worker = ServerId::new(format!("w{nth}")).unwrap();
         let alive = WorkerAlive { worker, owner: None, listens: None, native: Some(Box::new(native)) };
         exchange(node, 2 + 2 * nth, Body::WorkerAlive(Box::new(alive)), Time::ZERO);
@@ -245,7 +252,7 @@ proptest! {
         let mut acks = 0;
         let offer = || ServiceOffer { name: ServiceName::new("x").unwrap(), methods: Vec::new(), idempotent: Vec::new() };
         for nth in 0..2 {
-            let native = NativeWorker { name: "w".to_owned(), slots: 3, services: vec![offer()], jobs: Vec::new(), epoch: None, loan_id: None };
+            let native = NativeWorker { name: "w".to_owned(), slots: 3, resources: None, services: vec![offer()], jobs: Vec::new(), epoch: None, loan_id: None };
             let worker = ServerId::new(format!("w{nth}")).unwrap();
             let alive = WorkerAlive { worker, owner: None, listens: None, native: Some(Box::new(native)) };
             exchange(&mut node, 2 + 2 * nth, Body::WorkerAlive(Box::new(alive)), Time::ZERO);
@@ -382,6 +389,7 @@ fn clients_are_redirected_only_after_five_seconds_without_a_borrowed_worker() {
     let native = NativeWorker {
         name: "w".to_owned(),
         slots: 1,
+        resources: None,
         services: Vec::new(),
         epoch: None,
         loan_id: None,
@@ -412,7 +420,7 @@ fn reserved_workers_are_not_reported_as_busy() {
         let name = worker.to_owned();
         let services = vec![offer];
         let jobs = Vec::new();
-        let native = NativeWorker { name, slots: 1, services, epoch: None, loan_id: None, jobs };
+        let native = NativeWorker { name, slots: 1, resources: None, services, epoch: None, loan_id: None, jobs };
         let worker = ServerId::new(worker).unwrap();
         let native = Some(Box::new(native));
         let alive = WorkerAlive { worker, owner: None, listens: None, native };

@@ -196,6 +196,7 @@ fn a_burst_of_resumptions_is_logged_once_and_by_name() {
         let reported = NativeWorker {
             name: "w1".to_owned(),
             slots: 1,
+            resources: None,
             services: vec![],
             jobs: vec![attempt("j", 1)],
             epoch: None,
@@ -463,6 +464,7 @@ fn ten_thousand_workers_are_no_slower_to_pick_from_than_ten() {
         let reported = NativeWorker {
             name: "n".to_owned(),
             slots: 2,
+            resources: None,
             services: vec![offer("primes")],
             jobs: Vec::new(),
             epoch: None,
@@ -495,6 +497,7 @@ fn a_full_farm_refuses_clearly_and_evicts_dormant_workers() {
         let reported = NativeWorker {
             name: "n".to_owned(),
             slots: 1,
+            resources: None,
             services: Vec::new(),
             jobs: Vec::new(),
             epoch: None,
@@ -523,8 +526,15 @@ fn a_full_farm_refuses_clearly_and_evicts_dormant_workers() {
 /// Registers a borrowed worker, given the highest epoch that it has seen and the epoch of its welcome.
 fn register_borrowed(harness: &mut FarmHarness, link: u64, seen: Option<Epoch>, welcome: Epoch) -> Vec<FarmEffect> {
     let reply = harness.reply(link);
-    let reported =
-        NativeWorker { name: "N".into(), slots: 1, services: vec![], jobs: vec![], epoch: seen, loan_id: None };
+    let reported = NativeWorker {
+        name: "N".into(),
+        slots: 1,
+        resources: None,
+        services: vec![],
+        jobs: vec![],
+        epoch: seen,
+        loan_id: None,
+    };
     let owner = Some("other".to_owned());
     let alive = WorkerAlive { worker: id("N"), owner, listens: None, native: Some(Box::new(reported)) };
     let terms = Terms { owner: id("other"), owner_address: None, epoch: welcome, loan_id: None, lease: None };
@@ -597,8 +607,15 @@ fn a_disabled_borrowed_worker_gets_work_again_once_it_belongs_to_this_master() {
         }
         harness.closed(0);
         let reply = harness.reply(2);
-        let native =
-            NativeWorker { name: "N".into(), slots: 1, services: vec![], jobs: vec![], epoch: None, loan_id: None };
+        let native = NativeWorker {
+            name: "N".into(),
+            slots: 1,
+            resources: None,
+            services: vec![],
+            jobs: vec![],
+            epoch: None,
+            loan_id: None,
+        };
         let alive = WorkerAlive { worker: id("N"), owner: None, listens: None, native: Some(Box::new(native)) };
         harness.farm.on_alive(reply, localhost(), alive, Some(terms), harness.now);
         harness.effects();

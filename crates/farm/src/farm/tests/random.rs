@@ -88,6 +88,7 @@ impl NodeModel {
                 let reported = NativeWorker {
                     name: "n".to_owned(),
                     slots,
+                    resources: None,
                     services: vec![offer("query")],
                     jobs,
                     epoch: None,

@@ -1,8 +1,8 @@
 //! Tracks the software that lenders report for their workers, and explains which lenders lack what a job needs.
 
 use mutirao_conventions::software::TOO_OLD;
+use mutirao_wire::ServerId;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::{ServerId, conda};
 
 use super::LenderState;
 use crate::slots::refusals::find_applicable;
@@ -50,7 +50,7 @@ impl SlotLoans {
             }
             // Only earlier releases send the refusal as text without its structured form.
             match find_applicable(&[], session.refusal.as_ref()?, ready_queue)? {
-                (cause, _) if cause.is_unplaceable() && ready_queue.needs.has_name(conda::NEED) => {
+                (cause, _) if cause.is_unplaceable() && ready_queue.needs.implied().conda => {
                     Some(format!("has {TOO_OLD}"))
                 }
                 (Cause::NoPython, clause) => Some(clause.to_owned()),

@@ -157,6 +157,25 @@ fn a_preempted_job_is_requeued_without_using_an_attempt() {
 }
 
 #[test]
+fn a_stored_job_needs_what_its_command_implies_whatever_ignored_names_it_has() {
+    let restored = |params: &str| {
+        let mut harness = QueueHarness::durable();
+        let number = JobNumber::first(6);
+        let key = Some("\n{\"NEEDS\":[\"linux\",\"mutirao-setup\"]}".into());
+        let params = Json::new(params).unwrap();
+        let spec = JobSpec { service: name("shell"), method: name("run"), params, key, ..spec(Duration::ZERO, 4) };
+        let state = StoredState::Open { attempt: 0, spared: 0 };
+        harness.queue.restore(stored(number, spec, state, SECOND, SECOND), harness.now);
+        let job = harness.queue.table.get(number).unwrap();
+        (harness.queue.classes.needs(job.class).clone(), job.time_allowed())
+    };
+    let (plain, usual_time) = restored(r#"{"line":"a"}"#);
+    assert_eq!(plain, mutirao_wire::Needs::default().with_named(["linux"]).unwrap());
+    let (with_setup, longer_time) = restored(r#"{"line":"a","setup":{"command":["b"]}}"#);
+    assert!(with_setup.implied().shell && with_setup.named() == plain.named() && longer_time > usual_time);
+}
+
+#[test]
 fn after_a_restart_a_worker_claims_what_it_runs() {
     let mut harness = QueueHarness::durable();
     let number = JobNumber::first(6);

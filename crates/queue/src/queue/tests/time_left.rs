@@ -1,8 +1,8 @@
 //! Tests of jobs on workers with a limited lifetime.
 
 use mutirao_state_machine::time_requirement::TimeRequirement;
+use mutirao_wire::MAX_JOB_TIME;
 use mutirao_wire::time_left::TimeLeft;
-use mutirao_wire::{JobOptions, MAX_JOB_TIME, Needs};
 
 use super::*;
 
@@ -36,10 +36,8 @@ fn only_an_explicit_limit_counts_and_it_gets_its_own_job_class() {
 
 #[test]
 fn the_hour_that_python_adds_for_setup_is_not_an_explicit_limit() {
-    let needs = Needs::default().with_name(mutirao_wire::setup::NEED).unwrap();
-    let options = literal!(JobOptions { needs, ..JobOptions::default() });
-    let params = Json::new(r#"{"env":{"MUTIRAO_TIME_LIMIT":"59.5"}}"#).unwrap();
-    assert_eq!(TimeRequirement::for_job(Some(SECOND * 3660), &params, Some(&options)).limit, SECOND * 60);
+    let params = Json::new(r#"{"env":{"MUTIRAO_TIME_LIMIT":"59.5"},"setup":{}}"#).unwrap();
+    assert_eq!(TimeRequirement::for_job(Some(SECOND * 3660), &params, None).limit, SECOND * 60);
 }
 
 #[test]

@@ -6,22 +6,24 @@
 //! worker parses it once for each attempt, and a master reads only a [`CommandSummary`].
 //!
 //! ```text
-//!   check     validation on the worker, and its error messages
-//!   summary   the members that a master reads, and those that it adds to an assignment
-//!   legacy    values embedded in other members, and encodings that stored digests depend on
+//!   check          validation on the worker, and its error messages
+//!   summary        the members that a master reads, and those that it adds to an assignment
+//!   implied_needs  what the members require of a worker
+//!   legacy         values embedded in other members, and encodings that stored digests depend on
 //! ```
 //!
 //! Parsing never fails. A member of the wrong type leaves its field empty, and [`CommandSpec::check`] reports it.
 //! Writing changes only the members whose fields have changed, so unknown keys survive.
 //!
 //! To add a member, declare its field and read it in `from`. It must not be written while it is empty, because the
-//! identity of a job is a digest of this text. If older workers would ignore it, add a name to the needs of the job.
+//! identity of a job is a digest of this text. If only some workers can obey it, add it to [`ImpliedNeeds`].
 //!
 //! Whether a command is sandboxed is not part of its spec. The worker decides that, and sets [`SANDBOXED_VARIABLE`].
 //!
 //! The Python package writes the `PARAMS` of its calls itself, and `legacy` reads their time limit.
 
 mod check;
+mod implied_needs;
 mod legacy;
 mod summary;
 #[cfg(test)]
@@ -31,6 +33,7 @@ use std::collections::BTreeMap;
 use std::ops::Not;
 use std::time::Duration;
 
+pub use implied_needs::{ImpliedNeeds, UnmetNeed};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

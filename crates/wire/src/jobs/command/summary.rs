@@ -46,7 +46,7 @@ impl CommandSummary<'_> {
     }
 }
 
-fn members_of(object: &str) -> BTreeMap<String, &RawValue> {
+pub(super) fn members_of(object: &str) -> BTreeMap<String, &RawValue> {
     serde_json::from_str(object).unwrap_or_default()
 }
 
