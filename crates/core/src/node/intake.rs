@@ -6,6 +6,7 @@ use std::time::Duration;
 use mutirao_peers::registry::ConnectedMaster;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::cause::Cause;
+use mutirao_wire::command::ImpliedNeeds;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::needs::is_plain_job;
 use mutirao_wire::time::Time;
@@ -58,7 +59,8 @@ impl JobIntake<'_> {
         let has_inputs = options.and_then(|it| it.files.as_ref()).is_some_and(|set| !is_optional(set.as_str()));
         let is_pinned = has_inputs || options.is_some_and(|it| it.batch.is_some() || it.local);
         // Nor a job with dependencies or requirements, because the target is chosen by its load alone.
-        let is_pinned = is_pinned || submit.follow && !is_plain_job(submit.timeout, options);
+        let has_requirements = || !is_plain_job(submit.timeout, options) || ImpliedNeeds::of_job(submit, options).shell;
+        let is_pinned = is_pinned || submit.follow && has_requirements();
         if self.availability().is_retiring() {
             return self.refuse_while_retiring(link, submit, is_pinned);
         }
