@@ -85,7 +85,9 @@ impl SharedFiles {
 
     fn report_cached(&self, attempt: &Attempt, contents: Vec<InputContent>) {
         let input = Input::Cached(Box::new((attempt.clone(), contents)));
-        self.mailbox.notify(|transfers| transfers.host.notify_core(input));
+        // Wait for the core, which ignores reports about attempts that have ended. The loop reads its sockets before
+        // its mailbox, so the worker's result could overtake this report. It fails only if the node has stopped.
+        let _: io::Result<()> = self.mailbox.query(|transfers| transfers.host.notify_core(input));
     }
 }
 

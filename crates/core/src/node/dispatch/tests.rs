@@ -115,3 +115,27 @@ fn the_node_wakes_up_when_a_slot_stops_waiting_for_a_lookup() {
     bench.node.handle(Input::Tick, Time::from_micros(500_000));
     assert_eq!(bench.node.queue.running(), 1);
 }
+
+/// Runs a job on `w` that reports a large output, and submits one that reads it. `v` has been idle for longer, so it
+/// would get that job by default. Returns its worker, if the lookup of its inputs takes this many milliseconds.
+fn worker_of_the_next_stage(lookup_millis: u64) -> String {
+    let mut bench = DispatchBench::with_gpu(1);
+    assert_eq!(bench.submit("write", json!({})), ["write"]);
+    bench.receive(CLIENT, &json!({"WORKER": "ALIVE", "WORKER_UUID": "v", "SLOTS": 1, "SERVICES": ["x"], "HAS": {}}));
+    let output = vec![crate::node::InputContent { id: 1, bytes: 1 << 20 }];
+    bench.node.on_cached(&bench.running[0].1, &output);
+    bench.end("write");
+
+    assert!(bench.submit("read", json!({"FILES": "set"})).is_empty());
+    let number = bench.node.queue.find(&JobRef::Key("read".to_owned())).unwrap();
+    assert_eq!(bench.node.scheduler.locality.take_request(), Some(vec![bench.node.queue.id(number)]));
+    let now = Time::from_micros(1000 * lookup_millis);
+    bench.node.handle(Input::Tick, now);
+    bench.node.on_inputs_found(vec![output], now);
+    bench.node.queue.running_attempt(number).unwrap().1.as_str().to_owned()
+}
+
+#[test]
+fn the_next_stage_runs_on_the_worker_that_has_written_its_input_unless_the_lookup_is_late() {
+    assert_eq!([0, 499, 500].map(worker_of_the_next_stage), ["w", "w", "v"]);
+}
