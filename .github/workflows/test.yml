@@ -54,3 +54,8 @@ jobs:
         with:
           node-version: 26
       - run: .ci/run ${{ matrix.steps }}
+      - if: failure()
+        uses: actions/upload-artifact@v7
+        with:
+          name: failed ${{ matrix.steps }}
+          path: target/ci/failed

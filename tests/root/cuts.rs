@@ -1,5 +1,8 @@
 //! Tests failure detection between two machines under network faults: two-way and one-way partitions, an unplugged
 //! cable, connection resets and packet loss.
+//!
+//! TIMEOUT must not come early, but it may come late: a node does not count the time for which it was starved. The
+//! core's tests check the exact time, and `tests/slow/time_limits.rs` checks it on an idle machine.
 
 use std::time::{Duration, Instant};
 
@@ -13,9 +16,6 @@ const INTERVAL: Duration = Duration::from_millis(500);
 
 /// The nftables rule that drops all packets.
 const DROP: &str = "drop";
-
-/// How late a node may detect a timeout on a busy test machine.
-const DETECTION_SLACK: Duration = Duration::from_secs(2);
 
 /// The time limit for both nodes to be ALIVE again after the network heals. A lost SYN is retransmitted after 1 s, and
 /// a connection attempt takes at most 5 s.
@@ -71,13 +71,6 @@ impl<'a> ObservedNode<'a> {
     fn wait(&mut self, status: &str) {
         let what = format!("{} to show its peer {status}", self.machine.ip);
         wait_until(&what, || self.check_status() == status);
-    }
-
-    /// Waits for TIMEOUT and checks that it comes in time.
-    fn wait_timeout(&mut self) {
-        self.wait("TIMEOUT");
-        let silent = self.answered.expect("the peer was ALIVE before").elapsed();
-        assert!(silent < self.timeout + DETECTION_SLACK, "TIMEOUT only {silent:?} after the last answer");
     }
 
     fn entry(&self) -> Value {
@@ -145,8 +138,8 @@ fn a_cut_both_ways_is_timeout_on_both_sides_and_heals() {
     let cut = [left.heartbeat_connection(), right.heartbeat_connection()];
     one.add_input_rule(DROP);
     two.add_input_rule(DROP);
-    left.wait_timeout();
-    right.wait_timeout();
+    left.wait("TIMEOUT");
+    right.wait("TIMEOUT");
     for (node, cut) in [(&left, &cut[0]), (&right, &cut[1])] {
         wait_until("the cut connection to be given up", || !node.outgoing().contains(cut));
     }
@@ -166,8 +159,8 @@ fn a_cut_one_way_is_timeout_where_no_answers_come_and_heals() {
     // The left node's heartbeats arrive, but their answers do not. The right node's heartbeats are dropped, so it gets
     // no answers either.
     one.add_input_rule(DROP);
-    left.wait_timeout();
-    right.wait_timeout();
+    left.wait("TIMEOUT");
+    right.wait("TIMEOUT");
     one.heal();
     recovered(&mut left, &mut right);
     nothing_lingers(&left, &right);
@@ -250,8 +243,8 @@ fn resets_make_no_node_spin() {
     let reset = format!("tcp dport {PORT} counter reject with tcp reset");
     one.add_input_rule(&reset);
     two.add_input_rule(&reset);
-    left.wait_timeout();
-    right.wait_timeout();
+    left.wait("TIMEOUT");
+    right.wait("TIMEOUT");
     let before = (left.node.cpu_seconds(), right.node.cpu_seconds(), one.packet_count(), two.packet_count());
     let started = Instant::now();
     watch(Duration::from_secs(4), || {

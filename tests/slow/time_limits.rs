@@ -1,7 +1,10 @@
 //! Checks how quickly real processes react. Unlike the other tests, which only check that they do, these need an idle
 //! machine. Run them with `.ci/run time-limits`.
 
-use std::net::{Ipv4Addr, TcpListener};
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, Shutdown, TcpListener};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -12,8 +15,13 @@ use serde_json::{Value, json};
 use crate::executor::{ExecutorHarness, is_alive, manifest, program};
 use crate::support::farm::{TestMaster, worker, worker_command};
 use crate::support::group::MasterGroup;
+use crate::support::ports::free_port;
 use crate::support::process::{TestProcess, command, succeeds};
+use crate::support::server::TestServer;
+use crate::support::site::SecuredDir;
 use crate::support::timeouts::{NO_TIMEOUTS, QUICK};
+use crate::support::wait::sleep;
+use crate::support::web::post;
 use crate::support::{DEADLINE, FakePeer, NodeProcess, wait_for, wait_until};
 
 /// Runs `action`, and fails if it takes this many seconds or more.
@@ -139,6 +147,14 @@ fn a_killed_peer_is_reported_soon_after_the_timeout() {
     within(8, || first.wait_status(&second.address(), "TIMEOUT"));
 }
 
+/// Like a cut network, a stopped process leaves its connections open.
+#[test]
+fn a_silent_peer_is_reported_within_two_seconds_after_the_timeout() {
+    let (first, second) = pair();
+    second.process.signal(Signal::STOP);
+    within(4, || first.wait_status(&second.address(), "TIMEOUT"));
+}
+
 #[test]
 fn neither_a_peer_nor_an_idle_connection_delays_the_end_of_a_master() {
     let (_first, mut second) = pair();
@@ -230,4 +246,47 @@ fn each_tour_ends_within_a_minute() {
     for rule in ["slots", "threshold"] {
         within(60, || succeeds(&mut command(["demo", "--lending", rule])));
     }
+}
+
+/// The scheduler waits only half a second to learn which inputs a job has.
+#[test]
+fn the_next_stage_runs_on_the_worker_that_has_written_its_input() {
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&[]);
+    let downloaded = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&downloaded);
+    // Throttle to 400 kB/s, so that the workers do not treat the master as local.
+    let relay = TestServer::forwarding(free_port(), master.node.port, move |way, mut source, mut sink| {
+        let mut buffer = [0; 16384];
+        while let Ok(count @ 1..) = source.read(&mut buffer) {
+            counter.fetch_add(if way == 1 { count as u64 } else { 0 }, SeqCst);
+            sleep(Duration::from_nanos(2500 * count as u64));
+            let _ = sink.write_all(&buffer[..count]);
+        }
+        let _ = sink.shutdown(Shutdown::Write);
+    });
+    let address = relay.forever().address();
+    let _workers = ["v", "w"].map(|name| site.node(&format!("worker --master {address} --allow-exec --name {name}")));
+    fs::write(site.path("seed"), "x").unwrap();
+    let submit = format!("submit --to {} shell.run --batch a --input seed --wait -- sh -c", master.address());
+    succeeds(site.command(&submit).arg("head -c 600000 /dev/urandom > big"));
+    for _ in 0..3 {
+        let job = json!({"SERVICE": "shell", "PARAMS": {"line": "wc -c < big"}, "FILES": "_none", "AFTER": ["a"]});
+        let ended = post(master.node.port, "/jobs?wait=20s", &job).json();
+        assert_eq!(ended["RESULT"]["STDOUT"].as_str().map(str::trim), Some("600000"), "{ended}");
+    }
+    let downloaded = downloaded.load(SeqCst);
+    assert!(downloaded < 300_000, "the workers have downloaded {downloaded} bytes");
+}
+
+#[test]
+fn the_doctor_checks_silent_peers_concurrently() {
+    let site = SecuredDir::new();
+    let silent = [(); 8].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let node = site.node(&silent.each_ref().map(|it| format!("--peer {}", it.local_addr().unwrap())).join(" "));
+    // If the peers were checked one after the other, only three would fit into the time limit.
+    wait_until("all are named", || {
+        let output = site.command(&format!("doctor {} --timeout 2", node.address())).output().unwrap();
+        String::from_utf8_lossy(&output.stdout).matches("not suspended or overloaded").count() == 8
+    });
 }

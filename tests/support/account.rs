@@ -119,7 +119,7 @@ impl Account {
 impl Drop for Account {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{}", self.run("tail -n 40 .local/state/mutirao/lab/log").unwrap_or_default());
+            eprintln!("{}", self.run("cat .local/state/mutirao/lab/log").unwrap_or_default());
         }
         // Ignore errors, because nodes also stop when their directory is deleted.
         let _ = self.run("node down");

@@ -1,5 +1,7 @@
 //! Runs real nodes and commands as child processes, and captures their output.
 
+use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::ffi::{OsStr, OsString};
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
@@ -122,12 +124,27 @@ impl TestProcess {
     }
 }
 
+/// How many processes that a test has already dropped, such as a master before its restart, are shown if it fails.
+const MAX_EARLIER_PROCESSES: usize = 16;
+
+thread_local! {
+    /// The id, standard output and standard error of the processes that this test has dropped last.
+    static DROPPED: RefCell<VecDeque<(u32, CapturedOutput, CapturedOutput)>> = const { RefCell::new(VecDeque::new()) };
+}
+
 impl Drop for TestProcess {
     fn drop(&mut self) {
         self.kill();
-        if thread::panicking() {
-            eprintln!("--- process {}: stdout\n{}\n--- stderr\n{}", self.id(), self.stdout.text(), self.stderr.text());
-        }
+        DROPPED.with_borrow_mut(|dropped| {
+            dropped.push_back((self.id(), self.stdout.clone(), self.stderr.clone()));
+            if thread::panicking() {
+                for (id, stdout, stderr) in dropped.drain(..) {
+                    eprintln!("--- process {id}: stdout\n{}\n--- stderr\n{}", stdout.text(), stderr.text());
+                }
+            } else if dropped.len() > MAX_EARLIER_PROCESSES {
+                dropped.pop_front();
+            }
+        });
     }
 }
 

@@ -217,31 +217,3 @@ fn each_and_a_file_of_jobs_share_their_inputs_and_the_results_have_the_files_of_
         assert_eq!(names, ["a", "b", "c", "d"], "{dir}");
     }
 }
-
-#[test]
-fn the_next_stage_runs_on_the_worker_that_has_written_its_input() {
-    let site = SecuredDir::new();
-    let master = TestMaster::start(&[]);
-    let downloaded = Arc::new(AtomicU64::new(0));
-    let counter = Arc::clone(&downloaded);
-    // Throttle to 400 kB/s, so that the workers do not treat the master as local.
-    let relay = TestServer::forwarding(free_port(), master.node.port, move |way, mut source, mut sink| {
-        let mut buffer = [0; 16384];
-        while let Ok(count @ 1..) = source.read(&mut buffer) {
-            counter.fetch_add(if way == 1 { count as u64 } else { 0 }, SeqCst);
-            crate::support::wait::sleep(std::time::Duration::from_nanos(2500 * count as u64));
-            let _ = sink.write_all(&buffer[..count]);
-        }
-        let _ = sink.shutdown(Shutdown::Write);
-    });
-    let address = relay.forever().address();
-    let _workers = ["v", "w"].map(|name| site.node(&format!("worker --master {address} --allow-exec --name {name}")));
-    write(&site, "seed", "x");
-    succeeds(&mut submit(&site, &master, "--batch a --input seed --wait", "head -c 600000 /dev/urandom > big"));
-    for _ in 0..3 {
-        let job = json!({"SERVICE": "shell", "PARAMS": {"line": "wc -c < big"}, "FILES": "_none", "AFTER": ["a"]});
-        let ended = post(master.node.port, "/jobs?wait=20s", &job).json();
-        assert_eq!(ended["RESULT"]["STDOUT"].as_str().map(str::trim), Some("600000"), "{ended}");
-    }
-    assert!(downloaded.load(SeqCst) < 300_000);
-}
