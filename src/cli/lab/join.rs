@@ -3,7 +3,7 @@
 //! Options are checked before the invitation is redeemed. If anything fails later, the same command can be run again on
 //! this machine, because its key is derived from the invitation and a stored random seed.
 
-use std::io;
+use std::io::{self, BufRead, BufReader};
 
 use clap::Args;
 use mutirao_auth::{fingerprint, nonce};
@@ -20,6 +20,7 @@ use mutirao_process::sandbox::SandboxSupport;
 use mutirao_supervisor::change::MachineChange;
 use mutirao_supervisor::clones;
 use mutirao_supervisor::machine::{MachineConfig, sandbox};
+use mutirao_wire::text::TextDecoder;
 
 use super::invite::{IPV6_HINT, grant_line};
 use super::up::{UpArgs, apply_options, commit};
@@ -37,7 +38,8 @@ pub(crate) struct JoinArgs {
 }
 
 pub(crate) fn run(args: &JoinArgs) -> CliResult<String> {
-    let text = if args.invitation == "-" { io::stdin().lines().next().transpose()? } else { None };
+    let first_line = || BufReader::new(TextDecoder::new(io::stdin())).lines().next().transpose();
+    let text = if args.invitation == "-" { first_line()? } else { None };
     let text = text.as_deref().unwrap_or(&args.invitation).split_whitespace().last().unwrap_or_default();
     let invitation = text.trim_matches('\'').parse::<Invitation>().map_err(refusal)?;
     let mut change = MachineChange::begin()?;
