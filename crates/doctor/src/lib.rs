@@ -28,8 +28,6 @@ use mutirao_supervisor::machine::sandbox;
 use mutirao_supervisor::presence;
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery, DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::Bits;
-use mutirao_wire::node_notes::RegistryNotes;
-use mutirao_wire::non_voters::NonVoters;
 use mutirao_wire::{Address, Body, NodeEntry, NodesAnswer, NodesQuery, Role, Status, decode, quote};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
@@ -110,12 +108,13 @@ impl Doctor {
     }
 
     fn connect_with_token(&self) -> Connection {
-        Connection::new(self.target.clone(), self.timeout).with_credentials(credentials::current())
+        Connection::new(self.target.clone(), self.timeout).with_credentials(credentials::current()).with_any_protocol()
     }
 
     fn connect_without_token(&self, at: &Address) -> Connection {
         Connection::new(at.clone(), self.timeout)
             .with_credentials(Credentials { login: None, ..credentials::current() })
+            .with_any_protocol()
     }
 
     /// Checks a node's disk. Reports nothing if the node has no storage or is too old to support the query.
@@ -146,7 +145,10 @@ impl Doctor {
         if let Some(Body::FailingAnswer(answer)) = ask("stats?failing=true") {
             self.report_all(at, "workers", answer.workers.into_iter().map(|it| findings::failing_worker(it.reason)));
         }
-        self.check_gpus(at, peer);
+        if let Some(Body::HelloAnswer(hello)) = ask("hello") {
+            self.report_all(at, "protocol", findings::node_protocol(&hello));
+        }
+        self.check_workers(at, peer);
         if let Some(Body::GuestsAnswer(answer)) = ask("loans?guests=true") {
             let invited = answer.neighbours.iter().filter(|view| view.circle.is_none()).flat_map(findings::neighbour);
             self.report_all(at, "lending", invited.chain(findings::circle_connections(&answer.neighbours)));
@@ -172,13 +174,15 @@ impl Doctor {
         }
     }
 
-    /// Reports the unavailable GPUs on the workers of the master `at`.
-    fn check_gpus(&self, at: &Address, peer: Option<&NodeEntry>) {
+    /// Reports the workers of the master `at` that have another protocol number, or unavailable GPUs.
+    fn check_workers(&self, at: &Address, peer: Option<&NodeEntry>) {
         let mut question = "workers".to_owned();
         while let Some(line) = self.query(peer, &question)
             && let Some(Body::WorkersAnswer(page)) = body(&line)
         {
-            for (worker, gpus) in page.workers.iter().zip(GpuOverview::of_workers(&[line], page.workers.len())) {
+            self.report_all(at, "protocol", page.workers.iter().filter_map(findings::worker_protocol));
+            for worker in &page.workers {
+                let gpus = GpuOverview::of_worker(worker);
                 let faulty = gpus.iter().filter(|gpu| !gpu.fault.is_empty());
                 self.report_all(at, "gpus", faulty.map(|gpu| findings::unavailable_gpu(&worker.name, gpu)));
             }
@@ -193,8 +197,9 @@ impl Doctor {
 
     /// Reports live peers of the target that do not vote in its consensus group.
     fn check_voters(&self) {
-        for peer in NonVoters::from_line(&self.query(None, "elect").unwrap_or_default()) {
-            self.report(&self.target, "voters", findings::non_voter(&peer));
+        let Some(Body::ElectAnswer(answer)) = self.query(None, "elect").and_then(|line| body(&line)) else { return };
+        for peer in &answer.non_voters {
+            self.report(&self.target, "voters", findings::non_voter(peer));
         }
     }
 
@@ -254,10 +259,9 @@ impl Doctor {
     /// The native masters in the registry that have not stopped cleanly, and the peers that have never answered.
     fn peers(&self) -> Result<Vec<NodeEntry>, AskError> {
         let page = |after| Body::Nodes(Box::new(NodesQuery { after, ..NodesQuery::default() }));
-        let (lines, pages) = all_pages::<NodesAnswer>(&mut self.connect_with_token(), Duration::ZERO, page)?;
-        let notes = RegistryNotes::from_lines(&lines);
+        let (_, pages) = all_pages::<NodesAnswer>(&mut self.connect_with_token(), Duration::ZERO, page)?;
         let entries = pages.into_iter().flat_map(|page| page.nodes);
-        let entries = entries.filter(|it| !notes.of(it).stopped_cleanly && !it.is_second_address());
+        let entries = entries.filter(|it| !it.stopped_cleanly && !it.is_second_address());
         Ok(entries.filter(|it| it.role == Some(Role::Master) || it.server_id.is_none()).collect())
     }
 

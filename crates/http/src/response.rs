@@ -208,8 +208,12 @@ impl Response {
 }
 
 impl From<ErrorAnswer> for Response {
-    fn from(ErrorAnswer { code, detail, retry, .. }: ErrorAnswer) -> Response {
-        let body = Response::json(&json!({ "error": code.as_str(), "detail": detail, "retry": retry }));
+    fn from(ErrorAnswer { code, detail, retry, cause, .. }: ErrorAnswer) -> Response {
+        let mut error = json!({ "error": code.as_str(), "detail": detail, "retry": retry });
+        if let Some(cause) = cause {
+            error["cause"] = cause.as_str().into();
+        }
+        let body = Response::json(&error);
         let status = status_of(&code);
         Response { code: Some(code), ..body }.with_error_fields(status)
     }
@@ -237,7 +241,7 @@ fn status_of(code: &ErrorCode) -> u16 {
         Forbidden | NotNative | NotAMember => 403,
         UnknownTask | NotFound | NoService => 404,
         LineTooSlow => 408,
-        WrongState | NotAMaster | Held | Over | Claimed => 409,
+        WrongState | NotAMaster | Held | Over | Claimed | OtherProtocol => 409,
         LineTooLong => 413,
         Failed => 422,
         Lost | Other(_) => 502,

@@ -22,7 +22,7 @@ use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::refusals::{NO_ROOM, SLOTS_BUSY, UNACKNOWLEDGED};
 use mutirao_state_machine::unacked_output::UnackedOutput;
 use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
-use mutirao_wire::cause::{Cause, CauseCodes};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::ResourceGrant;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -67,13 +67,7 @@ impl RunReport {
     /// Builds the status message. The cause is omitted for third-party masters.
     pub(super) fn body(self) -> Body {
         let has_cause = !self.status.ok && self.status.attempt.is_some();
-        let body = Body::WorkerStatus(Box::new(self.status));
-        if matches!(self.cause, Cause::TimeUp | Cause::Outlasted) {
-            // Send `HandedBack` as the main cause. A master of an earlier release does not know `TimeUp` or
-            // `Outlasted`, and would count the attempt as failed.
-            return body.with_cause(CauseCodes { exact: Some(self.cause), ..Cause::HandedBack.into() });
-        }
-        if has_cause { body.with_cause(self.cause) } else { body }
+        Body::WorkerStatus(Box::new(WorkerStatus { cause: has_cause.then_some(self.cause), ..self.status }))
     }
 }
 
@@ -176,7 +170,7 @@ impl WorkerJobs {
 
     /// Accepts or refuses a job that arrived on `link`. `closed` is the reason if the worker accepts no new jobs.
     pub(super) fn accept(&mut self, order: JobOrder, link: LinkId, closed: Option<(Cause, &str)>) -> AcceptResult {
-        let JobOrder { attempt, call, service, method, params, timeout, output, .. } = order;
+        let JobOrder { attempt, call, service, method, params, timeout, output, files, .. } = order;
         let (needs, chosen) = self.reservations.needs_of(&attempt);
         match self.held.get(&attempt).filter(|_| !call) {
             Some(HeldAttempt::Running(_)) => return AcceptResult::AlreadyRunning,
@@ -216,7 +210,7 @@ impl WorkerJobs {
             self.runs.insert(run, attempt.clone());
             Some(attempt)
         };
-        let run = Box::new(Run { run, service, method, params, timeout, attempt, output });
+        let run = Box::new(Run { run, service, method, params, timeout, attempt, output, files });
         if call {
             AcceptResult::Start(run)
         } else {
@@ -543,7 +537,15 @@ impl WorkerJobs {
             }
         };
         RunReport {
-            status: WorkerStatus { worker: Some(self.worker_id.clone()), attempt, ok, result, detail, retry },
+            status: WorkerStatus {
+                worker: Some(self.worker_id.clone()),
+                attempt,
+                ok,
+                result,
+                detail,
+                retry,
+                cause: None,
+            },
             cause,
         }
     }
@@ -558,6 +560,7 @@ fn query(run: RunId, user: &Json) -> Run {
         timeout: TASK_TIMEOUT,
         attempt: None,
         output: Watch::No,
+        files: None,
     }
 }
 
@@ -579,7 +582,7 @@ mod tests {
         let method = ServiceName::run();
         let params = Json::null();
         let timeout = Duration::from_secs(1);
-        JobOrder { attempt, call, service, method, params, timeout, output: Watch::No }
+        JobOrder { attempt, call, service, method, params, timeout, output: Watch::No, files: None }
     }
 
     fn jobs(slots: u32) -> WorkerJobs {
@@ -642,9 +645,7 @@ mod tests {
             assert_eq!(take(&mut jobs, job), AcceptResult::Reserved);
             assert_eq!(next_gpu(&mut jobs), Some(vec![job]));
         }
-        assert!(
-            matches!(take(&mut jobs, 2), AcceptResult::Reply(report) if mutirao_wire::message_text::status_cause(&report.status).is_refusal())
-        );
+        assert!(matches!(take(&mut jobs, 2), AcceptResult::Reply(report) if report.cause.is_refusal()));
         let stopped = jobs.stop(&attempt(1, 1), LINK).unwrap();
         assert_eq!(take(&mut jobs, 3), AcceptResult::Reserved);
         assert_eq!(next_gpu(&mut jobs), None);

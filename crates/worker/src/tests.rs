@@ -6,8 +6,7 @@ use mutirao_state_machine::worker_timing::{
     ANSWER_TIMEOUT, CONNECT_TIMEOUT, RECONNECT_BACKOFF, keepalive_interval, lost_after,
 };
 use mutirao_state_machine::{Outcome, Output, RunId, StateMachine, WorkerConfig};
-use mutirao_wire::cause::{Cause, ExtraKeys};
-use mutirao_wire::message_text;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::*;
 
@@ -44,13 +43,16 @@ fn job(attempt: Attempt) -> Body {
     let method = ServiceName::run();
     let params = Json::null();
     let timeout = Duration::from_secs(9);
-    Body::Job(JobOrder { attempt, call: false, service, method, params, timeout, output: Watch::No }.into())
+    Body::Job(
+        JobOrder { attempt, call: false, service, method, params, timeout, output: Watch::No, files: None }.into(),
+    )
 }
 
 fn welcome(master: &str, drop: Vec<Attempt>) -> Body {
     let server_id = ServerId::new(master).unwrap();
     let name = master.to_owned();
     Body::WorkerWelcome(Box::new(WorkerWelcome {
+        protocol: mutirao_wire::Protocol::OWN,
         server_id,
         name,
         timeout: TIMEOUT,
@@ -87,18 +89,7 @@ impl WorkerHarness {
 
     fn collect(&mut self) {
         self.worker.check_invariants();
-        while let Some(mut effect) = self.worker.poll_effect() {
-            if let WorkerEffect::Output(Output::Send { message, .. }) = &mut effect
-                && let (Some(ExtraKeys::CauseCodes(codes)), Body::WorkerStatus(status)) =
-                    (message.body.take_extra(), &message.body)
-                && codes.cause().is_refusal()
-            {
-                assert_eq!(
-                    Some(message_text::status_cause(status)),
-                    codes.stated,
-                    "earlier releases look for the words"
-                );
-            }
+        while let Some(effect) = self.worker.poll_effect() {
             self.seen.push(effect);
         }
     }
@@ -867,4 +858,35 @@ fn a_master_with_a_timeout_below_the_interval_gets_alive_often_enough() {
         }
         assert!(harness.now.since(last_alive) < timeout, "silent for {:?}", harness.now.since(last_alive));
     }
+}
+
+#[test]
+fn a_master_with_another_protocol_number_gets_its_results_but_no_slots_until_it_is_upgraded() {
+    let reported_slots = |sent: &[Body]| {
+        sent.iter()
+            .rev()
+            .find_map(|body| if let Body::WorkerAlive(it) = body { Some(it.native.as_ref()?.slots) } else { None })
+    };
+    let (mut harness, link) = WorkerHarness::native();
+    harness.deliver(link, job(attempt_id(1, 1)));
+    let run = harness.started()[0];
+    let reconnect = |harness: &mut WorkerHarness, link, protocol| {
+        harness.close(link);
+        harness.advance(Duration::from_millis(300));
+        let link = harness.open();
+        harness.take();
+        let Body::WorkerWelcome(welcome) = welcome("M1", Vec::new()) else { unreachable!() };
+        harness.deliver(link, Body::WorkerWelcome(Box::new(WorkerWelcome { protocol, ..*welcome })));
+        link
+    };
+    let link = reconnect(&mut harness, link, mutirao_wire::Protocol(1));
+    assert!(harness.logged("upgrade master M1"));
+    assert_eq!(reported_slots(&harness.sent()), Some(0));
+    harness.deliver(link, job(attempt_id(2, 1)));
+    assert!(harness.started().is_empty());
+    harness.finish(run, true);
+    assert!(harness.sent().iter().any(|body| matches!(body, Body::WorkerStatus(status) if status.ok)));
+
+    reconnect(&mut harness, link, mutirao_wire::Protocol::OWN);
+    assert_eq!(reported_slots(&harness.sent()), Some(2));
 }

@@ -9,7 +9,7 @@ use std::thread;
 
 use clap::Args;
 use crossbeam_channel::bounded;
-use mutirao_batch::fields::parse_batch;
+use mutirao_batch::fields::parse_name;
 use mutirao_cli_support::CliResult;
 use mutirao_client::connection::ConnectionError;
 use mutirao_client::engine::relay::JobRelay;
@@ -29,7 +29,7 @@ const MAX_UNREAD: usize = 1024;
 #[command(mut_arg("json", |arg| arg.help("Has no effect, because all lines are JSON")))]
 pub(crate) struct BridgeArgs {
     /// Keep this batch open for new jobs until standard input closes
-    #[arg(long, value_name = "NAME", value_parser = parse_batch)]
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
     batch: Option<BatchName>,
 
     /// When standard input ends, let unfinished jobs continue instead of cancelling them
@@ -50,7 +50,7 @@ standard input ends, the jobs that the program still waits for are cancelled.";
 /// Runs the bridge until its input ends. Returns the exit code.
 pub(crate) fn run(args: &BridgeArgs) -> CliResult {
     let mut master = args.request.to.open();
-    if let Err(error) = master.connect() {
+    if let Err(error) = master.connect_for_jobs() {
         let is_absent = matches!(error, ConnectionError::NobodyListens(_) | ConnectionError::OtherAccount(_))
             && args.request.to.is_fallback();
         if is_absent && mutirao_supervisor::other_hosts::is_login_node() {

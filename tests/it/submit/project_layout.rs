@@ -68,7 +68,7 @@ fn without_its_own_path_a_job_gets_the_same_layout_or_waits() {
         assert!(lab.output("root").ends_with("/files\n"));
         let needy = json!({"line": "true", "project": {"root": root, "needs_own_path": true}});
         let why = lab.master.ask(&json!({"TASK": "WHY", "JOB_ID": lab.master.submit("shell", needy)})).to_string();
-        assert!(why.contains("what it needs: a worker that can show the project at its own path"), "{why}");
+        assert!(why.contains("required resources: a worker that can show the project at its own path"), "{why}");
         assert!(why.contains("use relative paths"), "{why}");
         assert!(lab.doctor().contains("cannot use absolute paths into their project on w."));
     }

@@ -150,8 +150,7 @@ impl Lending<'_> {
                         view.epoch = Some(Epoch { generation: 0, counter: record.loan.assignment_epoch });
                     }
                 }
-                let facts = self.slots.iter().flat_map(|slots| slots.loan_facts(&answer.loans)).collect();
-                self.outbox.reply(&reply, Body::LoansAnswer(Box::new(answer)).with_facts(facts));
+                self.outbox.reply(&reply, Body::LoansAnswer(Box::new(answer)));
             }
             _ => self.outbox.skip_answer(&reply),
         }
@@ -290,9 +289,10 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
+    use crate::Input;
     use mutirao_loans::whole::{LoanConfig, LoanCounts, LoanNotice, Saturation, WorkerLoans};
     use mutirao_state_machine::masters::LoanPeer;
-    use mutirao_state_machine::{Config, Effect, Identity, Input, Output, StateMachine};
+    use mutirao_state_machine::{Config, Effect, Identity, Output, StateMachine};
     use mutirao_wire::{
         Epoch, EventKind, GroupId, LentWorker, LoanId, LoanRecord, LoanRequest, Message, MoveKind, NativeWorker,
         OfferTerms, OfferedWorker, ServiceName, ServiceOffer, WorkerAlive,
@@ -333,6 +333,7 @@ mod tests {
         }];
         let epoch = loan.map(|_| Epoch { generation: 0, counter: 7 });
         let native = NativeWorker {
+            protocol: mutirao_wire::Protocol::OWN,
             name: worker.to_owned(),
             slots: 1,
             resources: None,

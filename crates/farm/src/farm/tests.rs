@@ -50,6 +50,7 @@ fn assignment(job: &str, of: &str, params: &str) -> JobOrder {
         params: Json::new(params).unwrap(),
         timeout: Duration::from_secs(60),
         output: Watch::No,
+        files: None,
     }
 }
 
@@ -64,6 +65,8 @@ struct FarmHarness {
     turn: u64,
     /// The master that native workers report having last worked for.
     last_master: Option<mutirao_wire::RequestId>,
+    /// The protocol number that native workers report.
+    protocol: mutirao_wire::Protocol,
     /// Requests that the farm has neither answered nor dropped yet.
     pending_replies: SortedSet<Reply>,
     /// The attempt finished by the most recent STATUS.
@@ -77,7 +80,16 @@ impl FarmHarness {
             &Config { timeout: TIMEOUT, ..Config::default() },
         );
         let last_master = mutirao_wire::RequestId::new("master");
-        FarmHarness { farm, last_master, now: Time::ZERO, turn: 0, pending_replies: SortedSet::new(), ended: None }
+        let protocol = mutirao_wire::Protocol::OWN;
+        FarmHarness {
+            farm,
+            last_master,
+            protocol,
+            now: Time::ZERO,
+            turn: 0,
+            pending_replies: SortedSet::new(),
+            ended: None,
+        }
     }
 
     fn reply(&mut self, link: u64) -> Reply {
@@ -153,6 +165,7 @@ impl FarmHarness {
         self.pending_replies.insert(reply.clone());
         let services = services.iter().map(|text| offer(text)).collect();
         let reported = NativeWorker {
+            protocol: self.protocol,
             name: format!("{worker}!"),
             resources: None,
             slots,
@@ -168,7 +181,8 @@ impl FarmHarness {
 
     fn status(&mut self, link: u64, worker: Option<&str>, attempt: Option<Attempt>, ok: bool) -> Vec<FarmEffect> {
         let reply = self.reply(link);
-        let status = WorkerStatus { worker: worker.map(id), attempt, ok, result: None, detail: None, retry: true };
+        let status =
+            WorkerStatus { worker: worker.map(id), attempt, ok, result: None, detail: None, retry: true, cause: None };
         self.report(reply, status);
         self.effects()
     }

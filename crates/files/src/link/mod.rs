@@ -161,8 +161,7 @@ impl TransferLink {
     }
 
     /// Connects to a master. `fields` are extra HTTP header lines, each ending in CR LF. The first request may be sent
-    /// before the master has accepted the link. If the master is too old for links, reading the answer fails with
-    /// `Unsupported`.
+    /// before the master has accepted the link.
     pub fn open(to: &Address, tls: Option<&Certificates>, timeout: Duration, fields: &str) -> io::Result<TransferLink> {
         TransferLink::open_with(to, tls, timeout, |_| Ok(fields.to_owned()))
     }
@@ -209,11 +208,7 @@ impl TransferLink {
         };
         match head {
             Ok(ResponseInfo { status: 101, .. }) => Ok(()),
-            Ok(ResponseInfo { status: 404, .. }) | Err(_) => Err(io::Error::new(
-                ErrorKind::Unsupported,
-                "the master runs an earlier release, which does not support this kind of file transfer; \
-                 upgrade that master",
-            )),
+            Err(_) => Err(io::Error::other("unexpected response; the server is not a master that stores files")),
             Ok(head) => {
                 let mut body = Vec::new();
                 head.read_body(&mut self.stream, 1 << 16, &mut body).map_err(socket_error)?;

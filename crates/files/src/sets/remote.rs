@@ -3,7 +3,7 @@
 //! An interrupted transfer is resumed. It fails when the master refuses it, or after [`RECONNECT_TIMEOUT`] without
 //! progress.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,7 +16,6 @@ use mutirao_transport::blocking::http::{self, ResponseInfo};
 use mutirao_wire::Address;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{EXECUTABLES, FolderListing, is_file_name};
-use mutirao_wire::message_text;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -37,10 +36,7 @@ type HeadersFn = dyn Fn(&mut BlockingStream, &Address, &str) -> io::Result<Strin
 /// A folder on a master.
 #[derive(Clone)]
 pub struct RemoteFolder {
-    address: RefCell<Address>,
-    /// Called after a failed request to find a reachable master that has the folder. If `None`, the master never
-    /// changes.
-    pub relocate: Option<Arc<dyn Fn() -> Option<Address> + Send + Sync>>,
+    address: Address,
     certificates: Option<Certificates>,
     path: String,
     /// Builds the authentication headers. It is called for each request, because tokens expire.
@@ -77,7 +73,7 @@ impl From<io::Error> for RemoteFailure {
 }
 
 impl RemoteFolder {
-    /// `path` is `/files/SET` or `/results/JOB`. `headers` gets each new connection, its master and the request's target,
+    /// `path` is a route such as `/files/SET`. `headers` gets each new connection, its master and the request's target,
     /// and returns HTTP header lines, each ending in CR LF.
     pub fn new(
         address: Address,
@@ -87,8 +83,7 @@ impl RemoteFolder {
     ) -> RemoteFolder {
         let (is_known, max_offset) = Default::default();
         RemoteFolder {
-            address: RefCell::new(address),
-            relocate: None,
+            address,
             certificates,
             path,
             headers: Arc::new(headers),
@@ -245,9 +240,6 @@ impl RemoteFolder {
             let mut link = self.request("GET", "", "")?;
             match ResponseInfo::read(&mut link)? {
                 Ok(ResponseInfo { status: 200, length: None, .. }) => Ok(link),
-                Ok(ResponseInfo { status: 404, .. }) => Err(RemoteFailure::Permanent(io::Error::other(
-                    "the master runs an older version, which does not support this request; upgrade that master",
-                ))),
                 Ok(ResponseInfo { status, length: Some(Length::Fixed(length)), .. }) => {
                     Err(read_error_response(&mut link, status, length))
                 }
@@ -273,16 +265,9 @@ impl RemoteFolder {
         let mut since = Instant::now();
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
         self.max_offset.set(0);
-        let mut is_first = true;
         let error = loop {
             let before = self.max_offset.get();
-            let has_master = std::mem::take(&mut is_first) || self.find_master();
-            let outcome = if has_master {
-                request()
-            } else {
-                Err(RemoteFailure::Disconnected(io::Error::other("the master does not answer")))
-            };
-            match outcome {
+            match request() {
                 Ok(done) => return Ok(done),
                 Err(RemoteFailure::Busy) => since = Instant::now(),
                 Err(RemoteFailure::Disconnected(_)) if self.max_offset.get() > before => since = Instant::now(),
@@ -293,22 +278,15 @@ impl RemoteFolder {
                 break error;
             }
         };
-        Err(io::Error::new(error.kind(), format!("cannot transfer {what} (master {}): {error}", self.address.borrow())))
-    }
-
-    /// Updates the master's address through `relocate`. Returns whether a master is available.
-    fn find_master(&self) -> bool {
-        let Some(relocate) = &self.relocate else { return true };
-        relocate().map(|address| self.address.replace(address)).is_some()
+        Err(io::Error::new(error.kind(), format!("cannot transfer {what} (master {}): {error}", self.address)))
     }
 
     /// Connects, and sends the head of a request for this file, or for the folder if `name` is empty.
     fn request(&self, method: &str, name: &str, headers: &str) -> io::Result<HttpStream> {
-        let address = self.address.borrow().clone();
-        let (mut stream, host) = super::connect(&address, self.certificates.as_ref(), self.timeout)?;
+        let (mut stream, host) = super::connect(&self.address, self.certificates.as_ref(), self.timeout)?;
         let target = format!("{}/{}", self.path, utf8_percent_encode(name, NON_ALPHANUMERIC));
         let target = target.trim_end_matches('/');
-        let fields = (self.headers)(&mut stream, &address, target)? + headers;
+        let fields = (self.headers)(&mut stream, &self.address, target)? + headers;
         stream.write_all(http::request(method, target, host, &fields).as_bytes())?;
         stream.flush()?;
         Ok(BufReader::new(stream))
@@ -332,7 +310,7 @@ fn read_error_response(link: &mut HttpStream, status: u16, length: u64) -> Remot
         Err(error) => return error.into(),
     };
     let Some(detail) = error["detail"].as_str().map(printable) else { return unexpected_response() };
-    let cause = message_text::transfer_cause(error["cause"].as_str(), &detail);
+    let cause = error["cause"].as_str().and_then(Cause::parse).unwrap_or_default();
     match status {
         503 => RemoteFailure::Busy,
         404 => RemoteFailure::Permanent(io::Error::new(ErrorKind::NotFound, detail)),

@@ -11,7 +11,6 @@ use mutirao_sorted::SortedMap;
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::{LinkId, LogLevel, Outbox, StateMachine};
-use mutirao_wire::facts::Facts;
 use mutirao_wire::slots::{LoanSide, SlotHello, SlotMessage};
 use mutirao_wire::time::{Time, age_text};
 use mutirao_wire::{Attempt, Body, ErrorAnswer, ErrorCode, LoanView, Message, ServerId};
@@ -160,6 +159,9 @@ impl SlotLoans {
 
     /// Handles a partner's HELLO. Closes any earlier link to the same partner in the same role.
     pub fn on_hello(&mut self, link: LinkId, hello: SlotHello, known: KnownPeerInfo, now: Time) {
+        if hello.protocol.is_other() {
+            return self.refuse_protocol(link, &hello, now);
+        }
         self.needs_flush = true;
         let (side, partner) = match self.links.on_hello(link, hello, known, now) {
             Ok(accepted) => accepted,
@@ -213,6 +215,19 @@ impl SlotLoans {
         self.needs_flush = false;
     }
 
+    /// Tells a master with another protocol number what to upgrade, and closes its link.
+    fn refuse_protocol(&mut self, link: LinkId, hello: &SlotHello, now: Time) {
+        let reason = hello.protocol.mismatch("the other master", "this master");
+        let error = hello.protocol.refusal("SLOTS", "this master");
+        self.links.out.send(link, Message::plain(Body::Error(Box::new(error))));
+        if let Some((id, name)) = self.links.refused_neighbour(link, hello) {
+            self.links.out.log_limited(LogLevel::Warn, "neighbours", format!("neighbour {name} is refused: {reason}"));
+            self.links.out.notice(SlotNotice::InboundNeighbour { id, name, gone: Some(reason.clone()) });
+        }
+        // As after an error from the partner, wait long before connecting again.
+        self.on_error(link, reason, now);
+    }
+
     /// Sends a protocol error to a partner, and closes its link.
     fn reject(&mut self, link: LinkId, reason: &str, now: Time) {
         let error = ErrorAnswer::new("SLOTS", ErrorCode::WrongState, format!("{reason}; the connection is closed"));
@@ -233,11 +248,6 @@ impl SlotLoans {
             Some((LoanSide::Lender, partner)) => self.on_borrower_disconnected(link, &partner, now),
             None => {}
         }
-    }
-
-    /// The structured details of the slot loans that appear in this page of a `LOANS` answer.
-    pub fn loan_facts(&self, page: &[LoanView]) -> Vec<Facts> {
-        self.loan_table.facts(page)
     }
 
     /// The views of all loans with running jobs, both lent and borrowed.

@@ -13,12 +13,12 @@ use std::mem::{replace, take};
 use std::time::Duration;
 
 use mutirao_auth::Rights;
-use mutirao_core::CoreInput;
+use mutirao_core::Input;
 use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
 use mutirao_store::{DataDir, revocations};
 use mutirao_transport::TokenFile;
-use mutirao_wire::cause::{Cause, ExtraKeys};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::gossip::Request;
 use mutirao_wire::{Auth, Body, Decoded, ErrorAnswer, ErrorCode, Message, Role};
 
@@ -95,7 +95,7 @@ impl AccessGate<'_> {
             if is_node {
                 self.writer().send(link, &revoked_message(id, expires));
             } else if self.disconnect_if_invalid(link) && self.access.batch_names.is_lab {
-                self.core.pass_now(CoreInput::Revoked(link), self.scheduler.now);
+                self.core.pass_now(Input::Revoked(link), self.scheduler.now);
             }
         }
         self.save_revocations(None);
@@ -104,15 +104,15 @@ impl AccessGate<'_> {
 
     /// Acts on a message that refuses this node's challenge because its token is revoked.
     pub(super) fn check_for_own_revocation(&mut self, slot: usize, decoded: &Decoded) {
-        let Decoded::Message(Message { body: Body::Explained(explained), .. }) = decoded else { return };
-        if !matches!(&**explained, (Body::Error(_), ExtraKeys::CauseCodes(codes)) if codes.cause() == Cause::Revoked) {
+        let Decoded::Message(Message { body: Body::Error(error), .. }) = decoded else { return };
+        if error.task != "AUTH" || error.cause != Some(Cause::Revoked) {
             return;
         }
         let challenged = self.access_of(slot).filter(|it| matches!(it.handshake, AuthHandshake::Challenged(..)));
         let Some(token) = challenged.and_then(|access| access.credentials.token.clone()) else { return };
         if let Some(neighbour) = self.outbound_neighbour(slot) {
             let address = Box::new(self.access.neighbours[neighbour].address.clone());
-            self.core.pass_now(CoreInput::RevokedByNeighbour(address), self.scheduler.now);
+            self.core.pass_now(Input::RevokedByNeighbour(address), self.scheduler.now);
         } else {
             self.access.revoked_token.get_or_insert((token, self.scheduler.now + REPLACEMENT_WAIT));
         }
@@ -124,7 +124,7 @@ impl AccessGate<'_> {
         let Some((revoked, _)) = self.access.revoked_token.take_if(|(_, due)| *due <= now) else { return false };
         let is_in_use = self.access.token.as_ref().map(TokenFile::token) == Some(revoked);
         if is_in_use {
-            self.core.pass_now(CoreInput::OwnTokenRevoked, now);
+            self.core.pass_now(Input::OwnTokenRevoked, now);
         }
         is_in_use
     }

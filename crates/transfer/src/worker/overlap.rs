@@ -9,7 +9,7 @@ use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use mutirao_core::CoreInput;
+use mutirao_core::Input;
 use mutirao_files::link::TransferPeer;
 
 use super::RunFiles;
@@ -40,11 +40,11 @@ pub(super) fn deliver(
     is_small: bool,
     put: impl FnOnce(TransferPeer<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    if is_small && run_files.reports_traffic() {
+    if is_small {
         release_slots(run_files, disk_bytes);
     }
     // During a long upload a guest keeps its slots, so that its lender can end that upload by preempting it.
-    if is_small || run_files.is_guest() || !run_files.reports_traffic() {
+    if is_small || run_files.is_guest() {
         return put(peer);
     }
     let busy = run_files.started_at.elapsed();
@@ -89,7 +89,7 @@ fn release_slots(run_files: &RunFiles, disk_bytes: u64) {
         // Check disk space conservatively: every other run may release its slots too, and inputs are stored twice
         // (cache and copy).
         if free / 2 >= disk_bytes.saturating_mul(transfers.files.runs.len() as u64) {
-            transfers.host.notify_core(CoreInput::ReleaseSlots(run));
+            transfers.host.notify_core(Input::ReleaseSlots(run));
         }
     });
 }

@@ -122,9 +122,6 @@ pub(super) fn infer_form(form: Option<CycleForm>, body: &Body, shape: LineShape)
 /// Appends a message of the worker cycle in `form`. Any other message is written in native form.
 pub(super) fn render(message: &Message, form: Option<CycleForm>, out: &mut Vec<u8>) {
     match (&message.body, form) {
-        (Body::Explained(explained), Some(CycleForm::Upper | CycleForm::Lower)) if is_worker_message(&explained.0) => {
-            render(&Message { id: message.id.clone(), body: explained.0.clone() }, form, out);
-        }
         (Body::WorkerAlive(alive), None) => universal_alive(alive, message, out),
         (Body::WorkerAlive(alive), Some(CycleForm::Upper)) => {
             let line = ObjectWriter::begin(out).text("WORKER", "ALIVE").worker_uuid(Some(&alive.worker));
@@ -273,6 +270,7 @@ mod tests {
     fn alive() -> Body {
         let services = vec![ServiceOffer { name: ServiceName::run(), methods: vec![], idempotent: vec![] }];
         let native = NativeWorker {
+            protocol: crate::Protocol::OWN,
             name: "anna".to_owned(),
             slots: 4,
             resources: None,
@@ -293,7 +291,15 @@ mod tests {
         let result = Json::new(r#"{"CPF":"111","SALDO":25.0,"lower":1,"DEEP":{"a":1},"TASK":"x","USER":"y"}"#);
         let worker = Some(id("W"));
         let detail = None;
-        Body::WorkerStatus(Box::new(WorkerStatus { worker, attempt, ok: true, result, detail, retry: true }))
+        Body::WorkerStatus(Box::new(WorkerStatus {
+            worker,
+            attempt,
+            ok: true,
+            result,
+            detail,
+            retry: true,
+            cause: None,
+        }))
     }
 
     fn ack() -> Body {
@@ -309,6 +315,7 @@ mod tests {
         let name = "m".to_owned();
         let timeout = Duration::from_secs(6);
         Body::WorkerWelcome(Box::new(WorkerWelcome {
+            protocol: crate::Protocol::OWN,
             server_id,
             name,
             timeout,
@@ -338,8 +345,8 @@ mod tests {
     }
 
     const UNIVERSAL: &str = "{\"WORKER\":\"ALIVE\",\"WORKER_UUID\":\"W\",\"NAME\":\"anna\",\"SLOTS\":4,\"WAIT\":true,\
-                             \"SERVICES\":[\"run\"],\"JOBS\":[\"3fa9c1d2-7-42/1\"],\"worker\":\"alive\",\
-                             \"worker_uuid\":\"W\"}\n";
+                             \"SERVICES\":[\"run\"],\"JOBS\":[\"3fa9c1d2-7-42/1\"],\"PROTOCOL\":2,\
+                             \"worker\":\"alive\",\"worker_uuid\":\"W\"}\n";
 
     #[test]
     fn a_worker_still_announces_itself_as_native_after_an_election() {
@@ -360,7 +367,7 @@ mod tests {
     fn a_worker_starts_in_the_universal_form_and_adopts_that_of_the_answer() {
         let official = "{\"WORKER\":\"ALIVE\",\"WORKER_UUID\":\"W\"}\n";
         let native = "{\"WORKER\":\"ALIVE\",\"WORKER_UUID\":\"W\",\"NAME\":\"anna\",\"SLOTS\":4,\"WAIT\":true,\
-                      \"SERVICES\":[\"run\"],\"JOBS\":[\"3fa9c1d2-7-42/1\"]}\n";
+                      \"SERVICES\":[\"run\"],\"JOBS\":[\"3fa9c1d2-7-42/1\"],\"PROTOCOL\":2}\n";
         let lower = "{\"worker\":\"alive\",\"worker_uuid\":\"W\"}\n";
         let greeting = "{\"TASK\":\"WORKER\",\"RESPONSE\":\"OK\",\"SERVER_ID\":\"M\",\"NAME\":\"m\",\"TIMEOUT_MS\":6000,\
                         \"FAILOVER\":[],\"DROP\":[]}\n";
@@ -473,6 +480,7 @@ mod tests {
             params: Json::null(),
             timeout: Duration::from_secs(1),
             output: Watch::Text,
+            files: None,
         }));
         for body in [alive(), welcome(), command, status(Some(attempt())), ack(), alive()] {
             let (speaker, hearer) =

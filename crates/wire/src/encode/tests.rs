@@ -103,6 +103,9 @@ fn node() -> impl Strategy<Value = NodeEntry> {
                 score,
                 learnt,
                 reason,
+                stopped_cleanly: false,
+                unreported: Vec::new(),
+                is_drained: false,
             }
         },
     )
@@ -117,6 +120,7 @@ fn hello() -> impl Strategy<Value = HelloAnswer> {
             let (line_bytes, secret, uptime, heartbeats, interval, timeout) = numbers;
             let (supervisor, supervisor_reached) = reports;
             HelloAnswer {
+                protocol: crate::Protocol::OWN,
                 presence,
                 version,
                 dialects,
@@ -303,8 +307,8 @@ fn job_body() -> impl Strategy<Value = Body> {
     prop_oneof![
         submit().prop_map(|submit| Body::Submit(Box::new(submit))),
         (job_ref(), of(duration_between(0, MAX_WAIT)), watch())
-            .prop_map(|(job, wait, output)| Body::Result(Box::new(ResultQuery { job, wait, output }))),
-        job_ref().prop_map(Body::Cancel),
+            .prop_map(|(job, wait, output)| Body::Result(Box::new(ResultQuery { job, wait, output, cursor: None }))),
+        job_ref().prop_map(Body::cancel),
         job_ref().prop_map(Body::Bury),
         job_ref().prop_map(Body::Kick),
         task().prop_map(Body::Usage),
@@ -312,7 +316,8 @@ fn job_body() -> impl Strategy<Value = Body> {
         (task(), any::<bool>(), job_view()).prop_map(|(task, duplicate, job)| Body::JobAnswer(Box::new(JobAnswer {
             task,
             duplicate,
-            job
+            job,
+            codes: Default::default()
         }))),
         (job_id(), any::<u32>(), any::<Option<u64>>(), stream, data, any::<bool>()).prop_map(
             |(job_id, attempt, at, stream, data, altered)| Body::JobOutput(Box::new(JobOutput {
@@ -357,7 +362,16 @@ pub(crate) fn worker_alive() -> impl Strategy<Value = WorkerAlive> {
     let native =
         (name(), 0..=MAX_SLOTS, vec(offer(), 0..3), vec(attempt(), 0..3), of(loans::epoch()), of(loans::loan_id()))
             .prop_map(|(name, slots, services, jobs, epoch, loan_id)| {
-                Box::new(NativeWorker { name, slots, resources: None, services, jobs, epoch, loan_id })
+                Box::new(NativeWorker {
+                    protocol: crate::Protocol::OWN,
+                    name,
+                    slots,
+                    resources: None,
+                    services,
+                    jobs,
+                    epoch,
+                    loan_id,
+                })
             });
     let listens = (of(address()), 1..=u16::MAX).prop_map(|(at, port)| Listens { host: at.map(|at| at.host), port });
     (server_id(), of(key()), of(listens), of(native)).prop_map(|(worker, owner, listens, native)| WorkerAlive {
@@ -371,7 +385,15 @@ pub(crate) fn worker_alive() -> impl Strategy<Value = WorkerAlive> {
 
 pub(crate) fn worker_status() -> impl Strategy<Value = WorkerStatus> {
     (of(server_id()), of(attempt()), any::<bool>(), of(json()), of(any::<String>()), any::<bool>()).prop_map(
-        |(worker, attempt, ok, result, detail, retry)| WorkerStatus { worker, attempt, ok, result, detail, retry },
+        |(worker, attempt, ok, result, detail, retry)| WorkerStatus {
+            worker,
+            attempt,
+            ok,
+            result,
+            detail,
+            retry,
+            cause: None,
+        },
     )
 }
 
@@ -382,6 +404,7 @@ fn worker_view() -> impl Strategy<Value = WorkerView> {
     (identity, numbers).prop_map(
         |((worker, name, status, native, owner), ((slots, running), (done, failed), services, last_seen, reason))| {
             WorkerView {
+                other_protocol: None,
                 worker,
                 name,
                 status,
@@ -394,6 +417,8 @@ fn worker_view() -> impl Strategy<Value = WorkerView> {
                 services,
                 last_seen,
                 reason,
+                resources: None,
+                facts: Box::default(),
             }
         },
     )
@@ -412,8 +437,10 @@ fn why() -> impl Strategy<Value = Body> {
     ];
     let decision =
         (1..=u64::MAX, millis(), text(), text()).prop_map(|(seq, age, about, text)| Decision { seq, age, about, text });
-    let answer = (server_id(), of(text()), vec(decision, 0..3), any::<bool>())
-        .prop_map(|(server_id, why, decisions, more)| WhyAnswer { server_id, why, decisions, more });
+    let answer =
+        (server_id(), of(text()), vec(decision, 0..3), any::<bool>()).prop_map(|(server_id, why, decisions, more)| {
+            WhyAnswer { server_id, why, decisions, more, advice: Default::default(), failing_workers: Vec::new() }
+        });
     prop_oneof![
         query.prop_map(|query| Body::Why(Box::new(query))),
         answer.prop_map(|answer| Body::WhyAnswer(Box::new(answer))),
@@ -425,6 +452,7 @@ fn farm_body() -> impl Strategy<Value = Body> {
     let failover = (vec(address(), 0..3), of(any::<bool>()));
     let welcome = (server_id(), name(), millis(), failover, vec(attempt(), 0..3), of(loans::terms())).prop_map(
         |(server_id, name, timeout, (failover, open), drop, terms)| WorkerWelcome {
+            protocol: crate::Protocol::OWN,
             server_id,
             name,
             timeout,
@@ -434,8 +462,13 @@ fn farm_body() -> impl Strategy<Value = Body> {
             terms: terms.map(Box::new),
         },
     );
-    let order = (attempt(), (any::<bool>(), watch()), service_name(), service_name(), json(), millis()).prop_map(
-        |(attempt, (call, output), service, method, params, timeout)| JobOrder {
+    let files =
+        (service_name(), name(), of(server_id()), of(millis())).prop_map(|(set, folder, scope, stop_within)| {
+            let required = files::FileInstructions::new(set, folder, 1 << 30, "pass".to_owned());
+            std::sync::Arc::new(files::FileInstructions { scope, stop_within, ..required })
+        });
+    let order = (attempt(), (any::<bool>(), watch()), service_name(), service_name(), json(), millis(), of(files))
+        .prop_map(|(attempt, (call, output), service, method, params, timeout, files)| JobOrder {
             attempt,
             call,
             service,
@@ -443,8 +476,8 @@ fn farm_body() -> impl Strategy<Value = Body> {
             params,
             timeout,
             output,
-        },
-    );
+            files,
+        });
     prop_oneof![
         of(server_id()).prop_map(|after| Body::Workers { after }),
         (server_id(), vec(worker_view(), 0..3), any::<bool>()).prop_map(|(server_id, workers, more)| {
@@ -480,10 +513,15 @@ fn node_body() -> impl Strategy<Value = Body> {
     prop_oneof![
         (of(server_id()), of(presence().prop_map(Box::new)))
             .prop_map(|(sender, presence)| Body::Heartbeat(Heartbeat { sender, presence, listens: None })),
-        server_id().prop_map(|server_id| Body::HeartbeatAnswer(HeartbeatAnswer { server_id, presence: None })),
+        server_id().prop_map(|server_id| Body::HeartbeatAnswer(HeartbeatAnswer {
+            server_id,
+            presence: None,
+            details: None
+        })),
         presence().prop_map(|presence| Body::HeartbeatAnswer(HeartbeatAnswer {
             server_id: presence.server_id.clone(),
             presence: Some(Box::new(presence)),
+            details: None
         })),
         Just(Body::Hello),
         hello().prop_map(|answer| Body::HelloAnswer(Box::new(answer))),
@@ -504,11 +542,14 @@ fn node_body() -> impl Strategy<Value = Body> {
             kind,
             server_id,
             address,
-            detail
+            detail,
+            job_id: None,
+            loan_id: None,
+            facts: Box::default()
         }))),
         server_id().prop_map(|server_id| Body::Leave { server_id }),
         (any::<String>(), any::<String>(), any::<String>(), any::<bool>()).prop_map(|(task, code, detail, retry)| {
-            Body::Error(Box::new(ErrorAnswer { task, code: ErrorCode::parse(&code), detail, retry }))
+            Body::Error(Box::new(ErrorAnswer { task, code: ErrorCode::parse(&code), detail, retry, cause: None }))
         }),
     ]
 }
@@ -602,6 +643,9 @@ fn a_page_of_the_longest_entries_is_cut_to_a_line_and_says_more() {
         score: Some(Score(1)),
         learnt: Learnt::Configured,
         reason: "no answer for 6 s".to_owned(),
+        stopped_cleanly: false,
+        unreported: Vec::new(),
+        is_drained: false,
     };
     let answer = NodesAnswer { server_id: presence.server_id, nodes: vec![entry; NODES_PAGE], more: false };
     let mut out = b"before\n".to_vec();
@@ -647,6 +691,7 @@ fn pages_of_jobs_workers_and_instances_are_cut_to_a_line_too() {
 
     let server_id = longest_presence().server_id;
     let worker = WorkerView {
+        other_protocol: None,
         worker: server_id.clone(),
         name: "n".to_owned(),
         status: WorkerState::Idle,
@@ -659,6 +704,8 @@ fn pages_of_jobs_workers_and_instances_are_cut_to_a_line_too() {
         services: vec![name(); 20],
         last_seen: Duration::ZERO,
         reason: String::new(),
+        resources: None,
+        facts: Box::default(),
     };
     let workers = WorkersAnswer { server_id: server_id.clone(), workers: vec![worker; WORKERS_PAGE], more: false };
     let Body::WorkersAnswer(read) = line(Body::WorkersAnswer(Box::new(workers))) else { panic!() };
@@ -683,6 +730,7 @@ fn the_longest_results_sentences_and_offers_fit_a_line() {
         result: Some(result()),
         detail: Some("é\n\u{1}\"".repeat(20_000)),
         retry: false,
+        cause: None,
     };
     let sent = line(&Message::plain(Body::WorkerStatus(Box::new(status))));
     assert!(sent.len() <= MAX_LINE_BYTES, "{}", sent.len());
@@ -707,6 +755,7 @@ fn the_longest_results_sentences_and_offers_fit_a_line() {
     let offer =
         ServiceOffer { name: name(), methods: vec![name(); MAX_METHODS], idempotent: vec![name(); MAX_METHODS] };
     let native = NativeWorker {
+        protocol: crate::Protocol::OWN,
         name: "n".to_owned(),
         slots: MAX_SLOTS,
         resources: None,
@@ -761,6 +810,7 @@ fn jobs_and_calls_read_as_protocol_md_shows_them() {
 #[test]
 fn every_message_but_pages_fits_a_line_at_its_longest() {
     let hello = HelloAnswer {
+        protocol: crate::Protocol::OWN,
         presence: longest_presence(),
         version: "0.1.0".to_owned(),
         dialects: vec!["native".to_owned(); 4],

@@ -1,7 +1,7 @@
 //! What a worker reports about its software, and the keys of `WHY` that tell a user when this software
 //! does not match a job.
 
-use crate::declaration::declare::{FieldValue, NodeName, Sparse, declare};
+use crate::declaration::declare::{NodeName, Sparse, declare};
 
 declare! {
     /// What a worker's built-in `shell` service can do.
@@ -35,13 +35,6 @@ declare! {
         pub has_idle_neighbours: bool = "IDLE_NEIGHBOURS" as Sparse,
         /// `ASK_AGAIN`: always true, because the other keys may change while the jobs run.
         pub ask_again: bool = "ASK_AGAIN" as Sparse,
-    }
-}
-
-impl SoftwareAdvice {
-    /// Extracts the advice from an answer line.
-    pub fn from_line(line: &str) -> SoftwareAdvice {
-        SoftwareAdvice::read_json(line).unwrap_or_default()
     }
 }
 

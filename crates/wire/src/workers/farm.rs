@@ -18,7 +18,8 @@ use crate::declaration::codecs::{
     AnyNumber, AttemptList, FailoverList, LenientName, LenientReason, MethodField, OpaqueJson, ServiceField, SlotCount,
     WatchFlags,
 };
-use crate::declaration::declare::{Flat, MoreFlag, NodeName, OrDefault, PagedList, Sparse, declare, words};
+use crate::declaration::declare::{Flat, MoreFlag, NodeName, OrDefault, Sparse, declare, words};
+use crate::facts::{Facts, InFacts, PageWithFacts};
 use crate::{Address, Epoch, Host, JobId, Json, LoanId, ServerId, ServiceName, ServiceOffer, Terms, Watch};
 
 declare! {
@@ -83,6 +84,8 @@ declare! {
         /// `JOBS`: the worker's running and unacknowledged attempts, as `"<JOB_ID>/<ATTEMPT>"`. After a reconnect, the
         /// master resends any assignment missing from this list, and does not reassign the listed ones.
         pub jobs: Vec<Attempt> = "JOBS" as AttemptList<false>,
+        /// `PROTOCOL`: the number of the protocol that the worker speaks.
+        pub protocol: crate::Protocol = "PROTOCOL" as crate::protocol::ProtocolNumber,
     }
 }
 
@@ -107,6 +110,8 @@ declare! {
         pub failover: Vec<Address> = "FAILOVER" as FailoverList,
         /// `DROP`: attempts in the worker's `JOBS` that are no longer needed. The worker stops and discards them.
         pub drop: Vec<Attempt> = "DROP" as AttemptList,
+        /// `PROTOCOL`: the number of the protocol that the master speaks.
+        pub protocol: crate::Protocol = "PROTOCOL" as crate::protocol::ProtocolNumber,
     }
 }
 
@@ -129,6 +134,8 @@ declare! {
         pub timeout: Duration = "TIMEOUT_MS" as AnyNumber,
         /// `OUTPUT` and `BASE64`: whether and how to stream the job's output.
         pub output: Watch = "OUTPUT" | "BASE64" as WatchFlags,
+        /// `FILES`: where the attempt's inputs and outputs are, if it has any. The event loop adds them, not the core.
+        pub files: Option<std::sync::Arc<crate::files::FileInstructions>> = "FILES",
     }
 }
 
@@ -160,6 +167,8 @@ pub struct WorkerStatus {
     pub detail: Option<String>,
     /// `RETRY`, only with `NOK`: whether another attempt may succeed. Default true.
     pub retry: bool,
+    /// `CAUSE` of a failed attempt. Third-party workers may omit it.
+    pub cause: Option<crate::cause::Cause>,
 }
 
 /// `{"STATUS":"ACK"}`: the master acknowledges a worker's status. One family of classroom programs also sends it in
@@ -201,6 +210,12 @@ declare! {
         pub last_seen: Duration = "LAST_SEEN_MS",
         /// `REASON` why the worker has this status.
         pub reason: String = "REASON" as OrDefault,
+        /// `PROTOCOL`: the worker's protocol number. Left out if it is the master's.
+        pub other_protocol: Option<u32> = "PROTOCOL",
+        /// The worker's resources, as it reported them.
+        pub resources: Option<crate::needs::WorkerResources> = "HAS",
+        /// The values that `reason` mentions.
+        pub facts: Box<Facts> = "" as InFacts,
     }
 }
 
@@ -229,7 +244,7 @@ declare! {
         /// `SERVER_ID` of the master.
         pub server_id: ServerId = "SERVER_ID",
         /// `WORKERS`.
-        pub workers: Vec<WorkerView> = "WORKERS" as PagedList,
+        pub workers: Vec<WorkerView> = "WORKERS" as PageWithFacts,
         /// `MORE`: whether more workers follow. To get them, ask again with the last `WORKER_UUID` as `AFTER`.
         pub more: bool = "MORE" as MoreFlag,
     }

@@ -1,6 +1,7 @@
 //! Tests that the node passes events to the scheduler. Each job is identified by its `KEY`, which is also its `PARAMS`.
 
-use mutirao_state_machine::{Config, Identity, Input, LinkId, Output, QueueConfig};
+use crate::Input;
+use mutirao_state_machine::{Config, Identity, LinkId, Output, QueueConfig};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, Durability, JobRef, ServerId, decode};
 use serde_json::{Value, json};
@@ -96,7 +97,8 @@ fn a_worker_with_a_full_disk_is_avoided_until_it_is_resumed() {
     bench.submit("one", json!({"BATCH": "b"}));
     let id = bench.running[0].1.job_id.to_string();
     let detail = format!("{}: x", mutirao_state_machine::refusals::DISK_IS_FULL);
-    let full = json!({"STATUS": "NOK", "TASK": "JOB", "RETRY": true, "DETAIL": detail, "JOB_ID": id, "ATTEMPT": 1});
+    let full =
+        json!({"STATUS": "NOK", "TASK": "JOB", "DETAIL": detail, "CAUSE": "DISK_FULL", "JOB_ID": id, "ATTEMPT": 1});
     assert!(bench.receive(WORKER, &full).is_empty());
     assert!(bench.why("one").contains(&detail));
     assert_eq!(bench.receive(CLIENT, &json!({"TASK": "CONTROL", "ACTION": "RESUME", "WORKER_UUID": "w"})), ["one"]);
@@ -112,4 +114,28 @@ fn the_node_wakes_up_when_a_slot_stops_waiting_for_a_lookup() {
     assert_eq!(bench.node.deadline(), Some(Time::from_micros(500_000)));
     bench.node.handle(Input::Tick, Time::from_micros(500_000));
     assert_eq!(bench.node.queue.running(), 1);
+}
+
+/// Runs a job on `w` that reports a large output, and submits one that reads it. `v` has been idle for longer, so it
+/// would get that job by default. Returns its worker, if the lookup of its inputs takes this many milliseconds.
+fn worker_of_the_next_stage(lookup_millis: u64) -> String {
+    let mut bench = DispatchBench::with_gpu(1);
+    assert_eq!(bench.submit("write", json!({})), ["write"]);
+    bench.receive(CLIENT, &json!({"WORKER": "ALIVE", "WORKER_UUID": "v", "SLOTS": 1, "SERVICES": ["x"], "HAS": {}}));
+    let output = vec![crate::node::InputContent { id: 1, bytes: 1 << 20 }];
+    bench.node.on_cached(&bench.running[0].1, &output);
+    bench.end("write");
+
+    assert!(bench.submit("read", json!({"FILES": "set"})).is_empty());
+    let number = bench.node.queue.find(&JobRef::Key("read".to_owned())).unwrap();
+    assert_eq!(bench.node.scheduler.locality.take_request(), Some(vec![bench.node.queue.id(number)]));
+    let now = Time::from_micros(1000 * lookup_millis);
+    bench.node.handle(Input::Tick, now);
+    bench.node.on_inputs_found(vec![output], now);
+    bench.node.queue.running_attempt(number).unwrap().1.as_str().to_owned()
+}
+
+#[test]
+fn the_next_stage_runs_on_the_worker_that_has_written_its_input_unless_the_lookup_is_late() {
+    assert_eq!([0, 499, 500].map(worker_of_the_next_stage), ["w", "w", "v"]);
 }

@@ -86,6 +86,7 @@ impl NodeModel {
                 let reply = self.harness.reply(link);
                 let jobs = jobs.into_iter().map(nth_attempt).collect();
                 let reported = NativeWorker {
+                    protocol: mutirao_wire::Protocol::OWN,
                     name: "n".to_owned(),
                     slots,
                     resources: None,
@@ -118,6 +119,7 @@ impl NodeModel {
                     result: None,
                     detail: None,
                     retry: true,
+                    cause: None,
                 };
                 self.harness.report(reply, status);
                 if let Some((attempt, worker, _)) = self.harness.ended.take() {

@@ -127,6 +127,7 @@ pub(super) fn hello(master: usize) -> SlotHello {
     let name = format!("m{master}");
     let port = address(master).port.into();
     SlotHello {
+        protocol: mutirao_wire::Protocol::OWN,
         server_id: id(&name),
         name,
         side: LoanSide::Borrower,
@@ -570,6 +571,15 @@ impl FakeJob {
         let QualifiedMethod { service, method } = self.ready_queue.method.clone();
         let attempt = self.attempt.clone();
         let timeout = Duration::from_secs(600);
-        JobOrder { attempt, call: false, service, method, params: Json::null(), timeout, output: Watch::No }
+        JobOrder {
+            attempt,
+            call: false,
+            service,
+            method,
+            params: Json::null(),
+            timeout,
+            output: Watch::No,
+            files: None,
+        }
     }
 }

@@ -434,7 +434,7 @@ fn no_command_runs_for_an_unauthenticated_master() {
 
 #[test]
 fn each_job_reports_the_refusal_that_applies_to_it() {
-    use super::refusals::{find_applicable, for_all_jobs, method_not_allowed, needs_unmet, to_text};
+    use super::refusals::{find_applicable, for_all_jobs, method_not_allowed, needs_unmet};
     let needing =
         |name| ReadyQueueInfo { needs: mutirao_wire::Needs::default().with_named([name]).unwrap(), ..sleep() };
     let ready_queues = [ready_queue("primes", 0), needing("gpu"), needing("licence"), sleep()];
@@ -450,12 +450,7 @@ fn each_job_reports_the_refusal_that_applies_to_it() {
         refusal.needs = queue.needs.clone();
     }
     for (queue, clause) in ready_queues.iter().zip(&clauses) {
-        assert_eq!(find_applicable(&refusals, "other words", queue).unwrap().1, clause);
-        assert_eq!(
-            find_applicable(&[], &to_text(&refusals).unwrap(), queue).unwrap().1,
-            clause,
-            "from an earlier release"
-        );
+        assert_eq!(find_applicable(&refusals, queue).unwrap().1, clause);
     }
 }
 
@@ -475,7 +470,6 @@ fn a_grant_allows_commands_only_by_name_or_sandboxed() {
     assert!(grant(&["shell.*"]).may_lend_for(&method("shell")) && grant(&[]).may_borrow_for(&method("shell")));
     let sandboxed = |methods| NeighbourGrant { sandboxed: true, ..grant(methods) };
     assert!(sandboxed(&[]).may_lend_for(&method("shell")) && !sandboxed(&["text.*"]).may_lend_for(&method("shell")));
-    assert!(!sandboxed(&[]).may_lend_for(&method("with-files")));
 }
 
 #[test]
@@ -523,4 +517,20 @@ fn idle_keepalives_are_rare_only_between_circle_members() {
     };
     let floor = Some("floor");
     assert_eq!([[floor, floor], [floor, None], [None, floor], [None, None]].map(is_quiet), [true, false, false, false]);
+}
+
+#[test]
+fn a_master_with_another_protocol_number_borrows_nothing_until_it_is_upgraded() {
+    let mut cluster = SlotTestCluster::new(&[&[], &[2]]);
+    let older = SlotHello { protocol: mutirao_wire::Protocol(1), ..hello(0) };
+    cluster.masters[0].slots = SlotLoans::new(older, policy(), &[]);
+    cluster.submit(0, &sleep(), 1);
+    cluster.run(20 * SECOND);
+    assert_eq!(waiting(&cluster, 0), 1);
+    assert!(cluster.sent < 10, "a refused master does not retry at once: {} messages", cluster.sent);
+
+    cluster.masters[0].slots = SlotLoans::new(hello(0), policy(), &[]);
+    cluster.submit(0, &sleep(), 1);
+    cluster.run(SECOND);
+    assert_eq!(running(&cluster, 0, 1), 2);
 }
