@@ -204,6 +204,18 @@ fn outputs_that_are_stored_as_plain_files_are_downloaded_like_any_others() {
 }
 
 #[test]
+fn a_worker_that_reports_no_resources_gets_only_jobs_that_need_no_directory() {
+    let master = TestMaster::start(&[]);
+    let mut worker = master.node.client();
+    worker.ask(r#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":2,"SERVICES":["shell"]}"#);
+    for set in ["s", "_s"] {
+        master.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": {"line": "ls"}, "FILES": set}));
+    }
+    assert_eq!(worker.json()["FILES"]["SET"], "_s");
+    assert_eq!(master.count("QUEUED"), 1);
+}
+
+#[test]
 fn an_assignment_has_file_instructions_beside_its_unchanged_parameters() {
     let master = TestMaster::start(&[]);
     let mut worker = master.node.client();

@@ -51,7 +51,6 @@ pub fn amend<'a>(
         retry.files = Some(ServiceName::new(answer.set).ok_or_else(|| {
             io::Error::other("cannot change the job's inputs, because the master sent an invalid response")
         })?);
-        retry.tree = job.options.tree || uploaded.tree;
         retry.lab_only = lab_only;
         added.extend(answer.added);
         if matches!(job.view.status, JobStatus::Nok | JobStatus::Buried) || retry.options.cancelled {

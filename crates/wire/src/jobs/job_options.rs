@@ -32,7 +32,7 @@ declare! {
         pub copies: Option<u32> = "COPIES" as InRange<1, 2>,
         /// `FILES`: the id of the job's file set.
         pub files: Option<ServiceName> = "FILES" as NameField,
-        /// `TREE`: the file set contains directories or executables, so the job needs a worker that can unpack them.
+        /// `TREE` has no effect: every worker that gets files unpacks directories.
         pub tree: bool = "TREE" as Sparse,
         /// `LOCAL`: the job runs only on workers that belong to its master.
         pub local: bool = "LOCAL" as Sparse,

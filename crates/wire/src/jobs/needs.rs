@@ -404,7 +404,7 @@ pub fn is_plain_job(timeout: Option<Duration>, options: Option<&JobOptions>) -> 
     let asks_for_more = |options: &JobOptions| {
         options.needs.is_large()
             || options.after.is_some()
-            || options.tree
+            || options.files.as_ref().is_some_and(|set| !super::files::is_optional(set.as_str()))
             || options.checkpoint.is_some()
             || options.stop_within.is_some()
             || options.preemptible
@@ -615,7 +615,7 @@ mod tests {
         for field in [
             r#""AFTER":"a""#,
             r#""AFTER_ANY":"b""#,
-            r#""TREE":true"#,
+            r#""FILES":"a""#,
             r#""TIMEOUT_MS":86400001"#,
             r#""CHECKPOINT":"a""#,
             r#""STOP_WITHIN_MS":100"#,

@@ -35,7 +35,7 @@ declare! {
         pub options: RetryOptions = "" as Flat,
         /// `FILES`: the file set that replaces the job's current one.
         pub files: Option<ServiceName> = "FILES" as NameField,
-        /// `TREE`: the set in `FILES` has directories or executable files.
+        /// `TREE` has no effect.
         pub tree: bool = "TREE" as Sparse,
         /// `LAB_ONLY`: no neighbour gets the job from now on.
         pub lab_only: bool = "LAB_ONLY" as Sparse,
@@ -53,7 +53,7 @@ declare! {
         pub needs: Needs = "SLOTS" | "MEMORY" | "NEEDS" | "GPU_MEMORY" as SubmittedNeeds,
         /// `FILES`: the job's file set.
         pub files: Option<ServiceName> = "FILES" as NameField,
-        /// `TREE`: whether the file set contains directories or executables.
+        /// `TREE` has no effect.
         pub tree: bool = "TREE" as Sparse,
     }
 }
