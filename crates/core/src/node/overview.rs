@@ -12,7 +12,7 @@ use super::view::CoreView;
 
 impl Node {
     /// A summary of a master's workers. `None` on a worker.
-    pub fn farm_view(&self, now: Time) -> Option<FarmView> {
+    pub(crate) fn farm_view(&self, now: Time) -> Option<FarmView> {
         if self.own.config.role != Role::Master {
             return None;
         }
@@ -21,12 +21,12 @@ impl Node {
     }
 
     /// This node's role in its consensus group. `None` if it takes no part in one.
-    pub fn group_standing(&self) -> Option<GroupStanding> {
+    pub(crate) fn group_standing(&self) -> Option<GroupStanding> {
         self.group.as_ref().map(|group| group.standing())
     }
 
     /// A short human-readable description of the consensus group. `None` if this node takes no part in one.
-    pub fn group_summary(&self, now: Time) -> Option<String> {
+    pub(crate) fn group_summary(&self, now: Time) -> Option<String> {
         self.group.as_ref().map(|group| group.summary(now))
     }
 

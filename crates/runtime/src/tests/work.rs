@@ -598,12 +598,13 @@ fn slow_readers_of_job_output_are_reported_to_the_core_and_not_disconnected() {
     (0..OUTPUT_LIMIT / 1000).for_each(|_| fixture.send(link, output()));
     fixture.take_inputs();
     (0..3).for_each(|_| assert_eq!(fixture.turn(), None));
-    assert_eq!(fixture.take_inputs(), [Input::Reader { link, slow: true }]);
+    std::assert_matches!(fixture.take_inputs()[..], [Input::Reader { link: it, slow: true }] if it == link);
     let now = fixture.reactor.scheduler.now;
     let timeout = fixture.reactor.sockets.connections.get(slot).unwrap().write_deadline().since(now);
     assert!(timeout > WRITE_DEADLINE, "a person may read it page by page");
     let taker = thread::spawn(move || while !matches!(stream.read(&mut [0; 65_536]), Ok(0) | Err(_)) {});
-    fixture.run_until("it is taken", |fixture| fixture.take_inputs().contains(&Input::Reader { link, slow: false }));
+    let has_caught_up = |input: &Input| matches!(input, Input::Reader { link: it, slow: false } if *it == link);
+    fixture.run_until("it is taken", |fixture| fixture.take_inputs().iter().any(has_caught_up));
     drop(fixture);
     taker.join().unwrap();
 }
@@ -634,7 +635,7 @@ fn job_output_waits_while_its_link_is_congested() {
     fixture.run_until("it has printed", |fixture| fixture.reactor.work.run_output.has_queued());
     fixture.reactor.perform(start(2, "now"));
     (0..5).for_each(|_| assert_eq!(fixture.turn(), None));
-    assert_eq!(fixture.take_inputs(), [], "nothing flows");
+    std::assert_matches!(fixture.take_inputs()[..], [], "nothing flows");
     let taker = thread::spawn(move || while !matches!(stream.read(&mut [0; 65_536]), Ok(0) | Err(_)) {});
     let mut printed = 0;
     let mut finished = 0;
@@ -823,5 +824,5 @@ fn a_node_without_discovery_sends_no_datagrams() {
     let datagram = Datagram::Discovery { worker: ServerId::new("W-1").unwrap() };
     fixture.reactor.perform(Output::Datagram { to: None, datagram });
     fixture.turn();
-    assert_eq!(fixture.take_inputs(), []);
+    std::assert_matches!(fixture.take_inputs()[..], []);
 }
