@@ -18,7 +18,7 @@
 //! | `files large` | 1 GiB to a worker and back: the memory of the master, and the latency of durable small jobs meanwhile | |
 //! | `files photo` | 1 MiB to a worker and back, from the start of the command to its end | gearman |
 //! | `everyday` | retries, lists, results, TERM, a lock and a timetable, from the command line; about five minutes | GNU parallel, pueue, rq, flock, crond of BusyBox |
-//! | `batches commands` | 10,000 times `true` through `node each`, with a master and a worker of four slots | `xargs -P 4` |
+//! | `batches commands` | 10,000 times `true` through `each`, with a master and a worker of four slots | `xargs -P 4` |
 //! | `batches sweep` | how often the 100 MB input of 500 jobs crosses the network, with three workers | |
 //! | `batches client` | the peak memory of `node each` for 100,000 and for 1,000,000 inputs | |
 //! | `memory` | resident memory per job, with 1,000,000 queued jobs of 64 bytes | |

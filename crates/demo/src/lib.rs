@@ -7,8 +7,8 @@
 //!       │   plan      names and options of all nodes           runner    starts, kills, observes and ends the nodes
 //!       │   polling   state and events of each master          jobs      submits the jobs, and counts the results
 //!       │   phases    which phases of a loan were seen         merge     sorts log lines of all nodes by time
-//!       │   printer   output of `node tool cluster`            tour      output of the measurement
-//!       │   page      output of `node demo --page`             screen    wraps and paces the output of `node demo`
+//!       │   printer   output of `tool cluster`                 tour      output of the measurement
+//!       │   page      output of `demo --page`                  screen    wraps and paces the output of `demo`
 //!       │   sprints   the steps of the four sprints            testbed   starts, kills and queries their nodes
 //!       │   capture   reports the lines between those nodes    abridge   shortens a line of JSON
 //!       v

@@ -1,4 +1,4 @@
-"""`input=`, `dataset=` and `output_dir=` of one executor. The bridge sends and saves the files, as `node each` does."""
+"""`input=`, `dataset=` and `output_dir=` of one executor. The bridge sends and saves the files, as `each` does."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 //! Relays another program's job requests to the masters, and returns one answer for each. The Python package uses this
-//! through the bridge; `docs/protocol/setup.md` describes the format. Request lines are forwarded unchanged, because
-//! decoding them would take longer than running a short job.
+//! through the bridge; `docs/protocol/setup.md` describes the format. Of a request for a job, only the keys that
+//! the relay needs are decoded (`RelayHead`), and the line is forwarded as it came.
 //!
 //! ```text
 //!   JobRelay::add ──> a master's requests ──> its thread, which reads and reconnects (sessions) ──> output

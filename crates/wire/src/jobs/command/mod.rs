@@ -1,4 +1,5 @@
-//! [`CommandSpec`], the typed form of the `PARAMS` of `shell.run`. No other module knows their keys; `tidy` checks that.
+//! [`CommandSpec`], the typed form of the `PARAMS` of `shell.run`. No other Rust module knows their keys, which
+//! `tidy` checks. The Python package also writes them, for its calls.
 //!
 //! A *member* is a key of the `PARAMS` object with its value.
 //!
