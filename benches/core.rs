@@ -99,6 +99,7 @@ impl CoreBench {
             protocol: mutirao_wire::Protocol::OWN,
             name: "w".to_owned(),
             slots: 1024,
+            resources: None,
             services: vec![offer],
             jobs: Vec::new(),
             epoch: None,

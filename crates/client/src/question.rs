@@ -193,15 +193,14 @@ pub fn list_workers(channel: &mut dyn RequestChannel) -> Result<WithLines<Vec<Wo
     Ok((lines, pages.into_iter().flat_map(|page| page.workers).collect()))
 }
 
-/// The names of a master's own workers that run commands, each with its named resources. `None` if the master does not
-/// tell.
-pub(crate) fn command_workers(master: &Connection) -> Option<Vec<(String, Vec<String>)>> {
+/// The names of a master's own workers that run commands, each with its resources, which are empty if it has reported
+/// none. `None` if the master does not tell.
+pub(crate) fn command_workers(master: &Connection) -> Option<Vec<(String, mutirao_wire::needs::WorkerResources)>> {
     let (_, workers) = list_workers(&mut master.duplicate()).ok()?;
     let mut found = Vec::new();
     for worker in workers {
-        let names = worker.resources.as_ref().map_or(&[][..], |resources| resources.named.all());
         if worker.owner.is_none() && worker.services.iter().any(|name| name.as_str() == "shell") {
-            found.push((worker.name, names.iter().map(|(name, _)| name.as_str().to_owned()).collect()));
+            found.push((worker.name, worker.resources.unwrap_or_default()));
         }
     }
     Some(found)

@@ -336,6 +336,7 @@ mod tests {
             protocol: mutirao_wire::Protocol::OWN,
             name: worker.to_owned(),
             slots: 1,
+            resources: None,
             services,
             epoch,
             loan_id: loan.cloned(),

@@ -394,6 +394,7 @@ mod tests {
             protocol: mutirao_wire::Protocol::OWN,
             name: "w".to_owned(),
             slots: 1,
+            resources: None,
             services,
             jobs,
             epoch,

@@ -167,6 +167,7 @@ impl FarmHarness {
         let reported = NativeWorker {
             protocol: self.protocol,
             name: format!("{worker}!"),
+            resources: None,
             slots,
             services,
             jobs: jobs.to_vec(),

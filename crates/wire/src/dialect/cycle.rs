@@ -273,6 +273,7 @@ mod tests {
             protocol: crate::Protocol::OWN,
             name: "anna".to_owned(),
             slots: 4,
+            resources: None,
             services,
             jobs: vec![attempt()],
             epoch: None,

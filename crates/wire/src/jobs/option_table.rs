@@ -26,8 +26,9 @@
 //! | `docs/protocol/batches.md` | the key in both tables of the fields of SUBMIT |
 //! | `_options.py`, the command reference | run `MUTIRAO_WRITE_COMMANDS=1 cargo test --lib commands_page` |
 //!
-//! If a third-party worker must not run the job without the option, add it to `is_plain_job` in `needs.rs`. To let
-//! `retry` change an option, add `.retry(HELP)` to its row, and its key to `RetryOptions` and `Revision`.
+//! If a third-party worker must not run the job without the option, add it to `is_plain_job` in `needs.rs`, or to
+//! `ImpliedNeeds` if the worker must report support for it. To let `retry` change an option, add `.retry(HELP)` to its
+//! row, and its key to `RetryOptions` and `Revision`.
 
 use std::mem::take;
 use std::time::Duration;

@@ -191,6 +191,7 @@ fn the_wait_reason_mentions_draining_workers() {
             protocol: mutirao_wire::Protocol::OWN,
             name: "w".to_owned(),
             slots,
+            resources: None,
             services,
             jobs: Vec::new(),
             epoch: None,
@@ -254,7 +255,7 @@ proptest! {
         let mut acks = 0;
         let offer = || ServiceOffer { name: ServiceName::new("x").unwrap(), methods: Vec::new(), idempotent: Vec::new() };
         for nth in 0..2 {
-            let native = NativeWorker { protocol: mutirao_wire::Protocol::OWN, name: "w".to_owned(), slots: 3, services: vec![offer()], jobs: Vec::new(), epoch: None, loan_id: None };
+            let native = NativeWorker { protocol: mutirao_wire::Protocol::OWN, name: "w".to_owned(), slots: 3, resources: None, services: vec![offer()], jobs: Vec::new(), epoch: None, loan_id: None };
             let worker = ServerId::new(format!("w{nth}")).unwrap();
             let alive = WorkerAlive { worker, owner: None, listens: None, native: Some(Box::new(native)) };
             exchange(&mut node, 2 + 2 * nth, Body::WorkerAlive(Box::new(alive)), Time::ZERO);
@@ -393,6 +394,7 @@ fn clients_are_redirected_only_after_five_seconds_without_a_borrowed_worker() {
         protocol: mutirao_wire::Protocol::OWN,
         name: "w".to_owned(),
         slots: 1,
+        resources: None,
         services: Vec::new(),
         epoch: None,
         loan_id: None,
@@ -427,6 +429,7 @@ fn reserved_workers_are_not_reported_as_busy() {
             protocol: mutirao_wire::Protocol::OWN,
             name,
             slots: 1,
+            resources: None,
             services,
             epoch: None,
             loan_id: None,

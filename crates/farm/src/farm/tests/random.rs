@@ -89,6 +89,7 @@ impl NodeModel {
                     protocol: mutirao_wire::Protocol::OWN,
                     name: "n".to_owned(),
                     slots,
+                    resources: None,
                     services: vec![offer("query")],
                     jobs,
                     epoch: None,
