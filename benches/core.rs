@@ -111,7 +111,7 @@ impl CoreBench {
         bench.node.handle(Input::Message { link: WORKER, message }, now);
         for _ in 0..backlog {
             let submit = Submit::new(name("nobody")?, name("run")?, Json::new(PAYLOAD).ok_or("no JSON")?);
-            let message = Message::plain(Body::Submit(Box::new(submit)));
+            let message = Message::plain(Body::from(submit));
             bench.node.handle(Input::Message { link: CLIENT, message }, now);
             while bench.node.poll_output().is_some() {}
         }
@@ -125,7 +125,7 @@ impl CoreBench {
         let mut submit = Submit::new(name("bench")?, name("run")?, Json::new(PAYLOAD).ok_or("no JSON")?);
         submit.wait = Some(Duration::from_secs(60));
         let id = RequestId::new(self.count.to_string());
-        Ok(Input::Message { link: CLIENT, message: Message { id, body: Body::Submit(Box::new(submit)) } })
+        Ok(Input::Message { link: CLIENT, message: Message { id, body: Body::from(submit) } })
     }
 
     /// Feeds the inputs to the node as one event loop iteration would, and collects the assigned attempts. Returns the

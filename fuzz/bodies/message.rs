@@ -16,7 +16,7 @@ pub(crate) fn run(line: &[u8]) {
     };
     // The list of ignored fields is only used for the answer, and is never encoded.
     match &mut message.body {
-        Body::Submit(submit) => submit.ignored = None,
+        Body::Submit(job) => job.submit.ignored = None,
         Body::Call(call) => call.ignored = None,
         Body::Broadcast(broadcast) => broadcast.ignored = None,
         _ => {}

@@ -11,7 +11,7 @@ use mutirao_client::engine::command::CommandOptions;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::option_table::{JOB_OPTIONS, JobOption, OptionKind};
 use mutirao_wire::text::not_utf8;
-use mutirao_wire::{After, InvalidInput, JobOptions, Json, MAX_JSON_BYTES, ServiceMethod, Submit, SubmitWith, quote};
+use mutirao_wire::{After, InvalidInput, JobOptions, Json, MAX_JSON_BYTES, ServiceMethod, Submission, Submit, quote};
 use ring::digest::{Context, SHA256};
 use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
@@ -136,7 +136,7 @@ impl<R: Read> JobFileReader<R> {
     pub fn next_job(&mut self, settings: &JobFileDefaults<'_>) -> io::Result<Option<CheckedJob>> {
         let Some((position, entries)) = self.next_object()? else { return Ok(None) };
         let checked = entries.and_then(|entries| {
-            let SubmitWith { mut submit, mut options } = job(&JobFields::new(entries)?, settings)?;
+            let Submission { mut submit, mut options } = job(&JobFields::new(entries)?, settings)?;
             let mut command = settings.command;
             if options.checkpoint != settings.options.checkpoint {
                 // The job sets its own checkpoint, which replaces those from the command line.
@@ -342,7 +342,7 @@ impl<'de> Deserialize<'de> for OrderedFields {
 }
 
 /// Builds a job from the fields of a JSON object.
-fn job(fields: &JobFields, settings: &JobFileDefaults<'_>) -> Result<SubmitWith, String> {
+fn job(fields: &JobFields, settings: &JobFileDefaults<'_>) -> Result<Submission, String> {
     if fields.text("TASK")?.is_some_and(|task| task != "SUBMIT") {
         return Err("unexpected `TASK`; expected \"SUBMIT\", or no `TASK`".to_owned());
     }
@@ -366,11 +366,11 @@ fn job(fields: &JobFields, settings: &JobFileDefaults<'_>) -> Result<SubmitWith,
     if let Some(key) = fields.text("KEY")? {
         submit.key = Some(parse_key(&key).map_err(|expected| format!("`KEY`: {expected}"))?);
     }
-    with_options(fields, SubmitWith { submit, options: settings.options.clone() })
+    with_options(fields, Submission { submit, options: settings.options.clone() })
 }
 
 /// Overrides a job's options with those among the fields of a JSON object.
-fn with_options(fields: &JobFields, mut job: SubmitWith) -> Result<SubmitWith, String> {
+fn with_options(fields: &JobFields, mut job: Submission) -> Result<Submission, String> {
     for &JobOption { key, kind, .. } in JOB_OPTIONS {
         let Some(value) = fields.0.get(key) else { continue };
         let invalid = |why: InvalidInput| format!("`{key}`: {why}");

@@ -227,8 +227,7 @@ pub fn job_line(job: &JobView, is_terminal: bool) -> String {
 /// buried again since. A second PUBLISH could replace a later write.
 pub(crate) fn is_idempotent(body: &Body) -> bool {
     match body {
-        Body::Submit(submit) => submit.key.is_some(),
-        Body::SubmitWith(with) => with.submit.key.is_some(),
+        Body::Submit(submission) => submission.submit.key.is_some(),
         Body::FleetChange(change) => change.is_dry_run(),
         // A second one would stop the job's next attempt.
         Body::Requeue(_) => false,
@@ -493,8 +492,8 @@ mod tests {
     #[test]
     fn only_idempotent_requests_are_resent() {
         let id = || JobRef::Id(JobId::new("a-1-1").unwrap());
-        assert!(!is_idempotent(&Body::Submit(Box::new(submit(None)))));
-        assert!(is_idempotent(&Body::Submit(Box::new(submit(Some("k"))))));
+        assert!(!is_idempotent(&Body::from(submit(None))));
+        assert!(is_idempotent(&Body::from(submit(Some("k")))));
         assert!(!is_idempotent(&call(0)) && !is_idempotent(&Body::Kick(id())));
         assert!(is_idempotent(&Body::cancel(id())) && is_idempotent(&Body::Jobs(Box::<JobsQuery>::default())));
     }
@@ -507,7 +506,7 @@ mod tests {
         ask(&mut script, jobs(), Duration::ZERO).unwrap();
         assert_eq!(script.requests().len(), 3);
 
-        for body in [call(0), Body::Submit(Box::new(submit(None)))] {
+        for body in [call(0), Body::from(submit(None))] {
             let mut script = ScriptedNode::new("a:1", steps());
             ask(&mut script, jobs(), Duration::ZERO).unwrap();
             assert!(ask(&mut script, body, Duration::ZERO).unwrap_err().is_lost());

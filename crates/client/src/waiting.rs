@@ -109,7 +109,7 @@ impl JobWaiter<'_> {
     /// Sends `first`, a SUBMIT or RESULT with `WAIT_MS`, and repeats the query until the end. Returns the last answer:
     /// a redirect of a SUBMIT, or the job, which has ended unless the time limit was reached.
     pub fn run(&mut self, channel: &mut dyn RequestChannel, first: Body) -> Result<NodeReply, AskError> {
-        let options = if let Body::SubmitWith(with) = &first { Some(&with.options) } else { None };
+        let options = if let Body::Submit(submission) = &first { Some(&submission.options) } else { None };
         let mut submission = PendingSubmission::new(first.as_submit().and_then(|submit| submit.key.clone()), options);
         let mut question = first;
         let mut wait_state = JobWaitState { has_connected: channel.has_reached_master(), ..JobWaitState::default() };
@@ -201,8 +201,7 @@ impl JobWaiter<'_> {
     /// Updates the request's `WAIT_MS` to the remaining time.
     fn refresh_wait(&self, question: &mut Body) {
         match question {
-            Body::SubmitWith(with) => with.submit.wait = with.submit.wait.map(|_| self.wait()),
-            Body::Submit(submit) => submit.wait = submit.wait.map(|_| self.wait()),
+            Body::Submit(submission) => submission.submit.wait = submission.submit.wait.map(|_| self.wait()),
             Body::Result(query) => query.wait = query.wait.map(|_| self.wait()),
             _ => {}
         }
@@ -457,7 +456,7 @@ mod tests {
             reports_running: true,
         };
         let mut script = ScriptedNode::new("a:1", [answer(JobStatus::Ok)]);
-        waiting.run(&mut script, Body::Submit(Box::new(submit(Some("k"))))).unwrap();
+        waiting.run(&mut script, Body::from(submit(Some("k")))).unwrap();
         assert_eq!(ids, [job(JobStatus::Ok).job_id]);
     }
 
@@ -492,7 +491,7 @@ mod tests {
             reports_running: true,
         };
         let first = Submit { wait: Some(waiting.wait()), ..submit(key) };
-        let outcome = waiting.run(script, Body::Submit(Box::new(first))).map(|reply| match reply.message.body {
+        let outcome = waiting.run(script, Body::from(first)).map(|reply| match reply.message.body {
             Body::JobAnswer(answer) => answer.job.status,
             other => panic!("{other:?}"),
         });
@@ -555,7 +554,7 @@ mod tests {
                 reports_running: true,
             };
             let first = Submit { wait: Some(MAX_WAIT), ..submit(Some("k")) };
-            let reply = waiting.run(&mut script, Body::Submit(Box::new(first))).unwrap();
+            let reply = waiting.run(&mut script, Body::from(first)).unwrap();
             assert!(matches!(&reply.message.body, Body::JobAnswer(answer) if answer.job.status == JobStatus::Ok));
             assert_eq!(*transcript.borrow(), expected);
             let on_accepted = script.requests();
@@ -585,7 +584,7 @@ mod tests {
             .requests()
             .into_iter()
             .map(|body| match body {
-                Body::Submit(submit) => submit.key,
+                Body::Submit(job) => job.submit.key,
                 other => panic!("{other:?}"),
             })
             .collect();

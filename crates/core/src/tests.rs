@@ -644,7 +644,7 @@ fn a_borrowed_worker_that_is_no_longer_needed_is_sent_back() {
     for nth in 0..3 {
         let key = Some(format!("job-{nth}"));
         let submit = Submit { key, ..Submit::new(name("query"), name("run"), Json::of(&serde_json::json!(1))) };
-        it.receive(client, Body::Submit(Box::new(submit)));
+        it.receive(client, Body::from(submit));
     }
     it.until(300);
     let mark = it.expect("request for workers", |output| match output {

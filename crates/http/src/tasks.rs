@@ -127,8 +127,7 @@ fn choose_destination(context: &RequestContext<'_>, task: &str, request: Body) -
         .into());
     }
     let wait = match &request {
-        Body::Submit(submit) => submit.wait,
-        Body::SubmitWith(with) => with.submit.wait,
+        Body::Submit(submission) => submission.submit.wait,
         Body::Result(query) => query.wait,
         _ => None,
     };

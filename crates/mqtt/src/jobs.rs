@@ -16,7 +16,7 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire as wire;
 use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, MAX_ID_BYTES, MAX_LINE_BYTES, MAX_WAIT, QueueName,
-    RecordsAnswer, RecordsQuery, ResultQuery, Submit, SubmitWith, Undecoded, Watch, literal,
+    RecordsAnswer, RecordsQuery, ResultQuery, Submission, Submit, Undecoded, Watch, literal,
 };
 use serde_json::value::{RawValue, to_raw_value};
 use uuid::Uuid;
@@ -67,7 +67,7 @@ struct QueuedMessage {
 struct PendingSubmit {
     /// The job key (the publisher's, or a generated one if the message has none), and the job. `None` once the node has
     /// answered.
-    job: Option<(String, SubmitWith)>,
+    job: Option<(String, Submission)>,
     since: Instant,
     ack: Option<u16>,
 }
@@ -173,7 +173,7 @@ impl MqttJobs {
             // Skip empty messages, which only serve to clear a retained message.
             match (!waiting.message.payload.is_empty()).then(|| self.parse_job(&waiting, outbox, &mut key)) {
                 Some(Ok(read)) => {
-                    node.send(request(&self.sequence.to_string(), Body::SubmitWith(Box::new(read.clone()))));
+                    node.send(request(&self.sequence.to_string(), Body::Submit(Box::new(read.clone()))));
                     job = key.zip(Some(read));
                 }
                 Some(Err(error)) => {
@@ -191,7 +191,7 @@ impl MqttJobs {
     fn resubmit(&mut self, count: usize, node: &InProcessLink) {
         for number in self.to_retry.drain(..count.min(self.to_retry.len())) {
             if let Some((_, job)) = self.submitting.get(&number).and_then(|message| message.job.clone()) {
-                node.send(request(&number.to_string(), Body::SubmitWith(Box::new(job))));
+                node.send(request(&number.to_string(), Body::Submit(Box::new(job))));
             }
         }
     }
@@ -224,7 +224,7 @@ impl MqttJobs {
         QueuedMessage { message, generated_key, .. }: &QueuedMessage,
         outbox: &MqttOutbox,
         key: &mut Option<String>,
-    ) -> Result<SubmitWith, ErrorAnswer> {
+    ) -> Result<Submission, ErrorAnswer> {
         let (submit, options) = decode(&message.payload, key)?;
         if message.retained {
             return Err(bad_field("a retained message is not run; publish jobs without the retain flag"));
@@ -248,7 +248,7 @@ impl MqttJobs {
         if key.len() > MAX_ID_BYTES {
             return Err(bad_field(&format!("`KEY` is longer than {} bytes", MAX_ID_BYTES - KEY_PREFIX.len())));
         }
-        Ok(SubmitWith {
+        Ok(Submission {
             submit: Submit { key: Some(key), wait: None, output: Watch::No, follow: false, ..submit },
             options: literal!(JobOptions { queue: QueueName::new(QUEUE), ..options }),
         })
@@ -397,8 +397,7 @@ fn decode(payload: &[u8], key: &mut Option<String>) -> Result<(Submit, JobOption
         Err(Undecoded::Ignored) => None,
     };
     match body {
-        Some(Body::Submit(submit)) => Ok((*submit, JobOptions::default())),
-        Some(Body::SubmitWith(with)) => Ok((with.submit, with.options)),
+        Some(Body::Submit(submission)) => Ok((submission.submit, submission.options)),
         Some(Body::Error(error)) => Err(*error),
         _ => {
             Err(bad_field("only jobs are accepted over MQTT; expected `SERVICE`, and `TASK` either SUBMIT or omitted"))

@@ -94,8 +94,7 @@ impl Bench {
         let now = self.now;
         match decode(line.to_string().as_bytes()).unwrap().body {
             Body::WorkerAlive(alive) => self.farm.on_alive(reply, [127, 0, 0, 1].into(), *alive, None, now),
-            Body::Submit(job) => _ = self.queue.submit_with(*job, None, now).unwrap(),
-            Body::SubmitWith(job) => _ = self.queue.submit_with(job.submit, Some(&job.options), now).unwrap(),
+            Body::Submit(job) => _ = self.queue.submit_with(job.submit.clone(), job.stated_options(), now).unwrap(),
             Body::Cancel(cancel) => self.queue.cancel(self.queue.find(&cancel.job).unwrap(), now).unwrap(),
             Body::WorkerStatus(status) => {
                 let cause = status.cause.unwrap_or_default();

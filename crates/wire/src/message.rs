@@ -9,8 +9,8 @@ use super::{
     JobsQuery, Lease, LeaseRequest, LeasesAnswer, LedgerAnswer, LoadAnswer, LoanAction, LoanAnswer, LoanDone, LoanId,
     LoanRequest, LoansAnswer, MembersAction, MembersAnswer, MembersDone, NodesAnswer, NodesQuery, OutputTaken, Proof,
     Redirect, Registration, Release, ReleaseAnswer, RequestId, ResultQuery, Returned, ServerId, SettingsAnswer,
-    SettingsQuery, StatsAnswer, StatusAck, Submit, Token, WhyAnswer, WhyQuery, WorkerAlive, WorkerMove, WorkerStatus,
-    WorkerWelcome, WorkersAnswer,
+    SettingsQuery, StatsAnswer, StatusAck, Submission, Token, WhyAnswer, WhyQuery, WorkerAlive, WorkerMove,
+    WorkerStatus, WorkerWelcome, WorkersAnswer,
 };
 use crate::declaration::cloned_once::cloned_once;
 use crate::declaration::codecs::{AfterLease, AtMost, UpTo};
@@ -101,9 +101,7 @@ cloned_once! {
         /// `SUBMIT` with `SERVICE`: submits a job. The receiver answers [`Body::JobAnswer`] once it has stored the job
         /// as its `--durability` requires or, with `WAIT_MS`, once the job has ended. An error means that the job was
         /// not accepted. A requester that sets `FOLLOW` may get [`Body::Redirect`].
-        Submit(Box<Submit>),
-        /// `SUBMIT` with a batch, a queue or other options: like [`Body::Submit`].
-        SubmitWith(Box<super::SubmitWith>),
+        Submit(Box<Submission>),
         /// `RESULT` with a job: requests its state and result. The receiver answers [`Body::JobAnswer`]. With `WAIT_MS`
         /// it answers when the job has ended or the wait has timed out. Until then it sends [`Body::JobOutput`] if
         /// `OUTPUT` was requested.
@@ -549,7 +547,6 @@ tasks! {
         ask Leave { server_id: "SERVER_ID" } needs Work;
     }
     "SUBMIT" Typed {
-        ask SubmitWith(submit with any of crate::JobOptions) needs Submit;
         ask Submit(submit) needs Submit;
     }
     "RESULT" Typed {

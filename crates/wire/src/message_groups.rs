@@ -21,7 +21,7 @@ groups! {
     /// compile error wherever a decision about it is needed. `Publish` and `Read` are included because a batch is
     /// marked as open by a shared value whose key contains the batch's name.
     work_request:
-        Submit, SubmitWith, Query, Result, Cancel, Bury, Kick, Retry, Jobs, Records, Batches, Batch, BatchChange,
+        Submit, Query, Result, Cancel, Bury, Kick, Retry, Jobs, Records, Batches, Batch, BatchChange,
         Timeline, Why, History, Call, InnerCall, Broadcast, FleetChange, FleetLogs, Publish, Read, Course,
         Requeue;
 

@@ -7,7 +7,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
 use mutirao_batch::fields::{parse_checkpoint, parse_memory, parse_name};
 use mutirao_cli_support::option_types::{DurationArg, JobTimeout, whole_number};
 use mutirao_wire::option_table::{JOB_OPTIONS, JobOption, OptionKind};
-use mutirao_wire::{InvalidInput, JobOptions, Json, MAX_JOB_TIME, RetryOptions, ServiceName, Submit, SubmitWith};
+use mutirao_wire::{InvalidInput, JobOptions, Json, MAX_JOB_TIME, RetryOptions, ServiceName, Submission, Submit};
 
 /// The order of the options in the help of `submit` and `each`, including those of `JobSettings` itself. Options that
 /// are not listed follow.
@@ -19,7 +19,7 @@ const HELP_ORDER: &str = "priority delay job-timeout attempts retry-on-exit chec
 #[derive(Debug)]
 pub(crate) struct TableArgs<const IS_RETRY: bool> {
     /// A job with the given options, but without a service or dependencies.
-    pub(crate) job: SubmitWith,
+    pub(crate) job: Submission,
     /// All paths of `--checkpoint`.
     pub(crate) checkpoints: Vec<String>,
     pub(super) matches: ArgMatches,
@@ -33,7 +33,7 @@ pub(super) fn values<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, fla
 impl<const IS_RETRY: bool> FromArgMatches for TableArgs<IS_RETRY> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
         let submit = Submit::new(ServiceName::run(), ServiceName::run(), Json::null());
-        let mut job = SubmitWith { submit, options: JobOptions::default() };
+        let mut job = Submission { submit, options: JobOptions::default() };
         let rows = JOB_OPTIONS.iter().filter(|option| !IS_RETRY || option.retry_help.is_some());
         for JobOption { flag, kind, .. } in rows.filter(|option| matches.contains_id(option.flag)) {
             match *kind {

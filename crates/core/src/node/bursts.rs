@@ -62,7 +62,7 @@ impl Node {
 /// burst.
 fn is_batchable(link: LinkId, message: &Message) -> bool {
     let is_result = matches!(&message.body, Body::WorkerStatus(status) if status.attempt.is_some());
-    !link.is_outbound() && (is_result || matches!(message.body, Body::Submit(_) | Body::SubmitWith(_) | Body::Call(_)))
+    !link.is_outbound() && (is_result || matches!(message.body, Body::Submit(_) | Body::Call(_)))
 }
 
 /// Whether this message is an assignment or an ACK, whose follow-up work a worker can defer to the end of a burst.
@@ -115,7 +115,7 @@ mod tests {
         let params = Json::string(&number.to_string());
         let job = Submit::new(ServiceName::new("x").unwrap(), ServiceName::run(), params);
         let job = Submit { wait: Some(mutirao_wire::MAX_WAIT), ..job };
-        Input::Message { link: CLIENT, message: Message::plain(Body::Submit(Box::new(job))) }
+        Input::Message { link: CLIENT, message: Message::plain(Body::from(job)) }
     }
 
     /// A master and its worker, which receives its inputs in bursts.

@@ -369,7 +369,7 @@ mod tests {
     fn work_is_refused_on_an_outbound_link() {
         let mut fixture = MasterWithPeer::new(0);
         let submit = Submit::new(name("both"), ServiceName::run(), Json::null());
-        for body in [call("both", 0), broadcast("both"), Body::Submit(Box::new(submit))] {
+        for body in [call("both", 0), broadcast("both"), Body::from(submit)] {
             let peer = fixture.peer;
             let outputs = fixture.receive(peer, Message { id: RequestId::new("q"), body });
             let [Output::Send { link, message }] = outputs.as_slice() else { panic!("{outputs:?}") };
@@ -431,7 +431,7 @@ mod tests {
     fn submit_is_redirected_only_for_clients_that_follow_and_after_five_seconds_of_saturation() {
         let submit = |follow| {
             let body = Submit { follow, ..Submit::new(name("nobody"), ServiceName::run(), Json::null()) };
-            Body::Submit(Box::new(body))
+            Body::from(body)
         };
         let mut fixture = MasterWithPeer::new(100);
         for _ in 0..3 {

@@ -195,7 +195,7 @@ mod tests {
 
     fn submit(node: &mut Node, name: &str, now: Time) {
         let submit = Submit::new(service(name), ServiceName::run(), Json::null());
-        exchange(node, 4, Body::Submit(Box::new(submit)), now);
+        exchange(node, 4, Body::from(submit), now);
     }
 
     /// Sends an ALIVE from a native worker on link 2.

@@ -185,7 +185,7 @@ mod tests {
         node.handle(Input::LinkOpened { link: LinkId(2), local: at, remote: at }, Time::ZERO);
         for _ in 0..6 {
             let job = Submit::new(ServiceName::new("nobody").unwrap(), ServiceName::run(), mutirao_wire::Json::null());
-            let message = mutirao_wire::Message::plain(Body::Submit(Box::new(job)));
+            let message = mutirao_wire::Message::plain(Body::from(job));
             node.handle(Input::Message { link: LinkId(2), message }, Time::ZERO);
         }
         let reported = std::iter::from_fn(|| node.poll_output()).find_map(|output| match output {

@@ -406,7 +406,7 @@ mod tests {
         let submit = |output| {
             let job = Submit::new(name.clone(), ServiceName::run(), mutirao_wire::Json::null());
             let wait = Some(std::time::Duration::from_secs(9));
-            Body::Submit(Box::new(Submit { key: Some("k".to_owned()), wait, output, ..job }))
+            Body::from(Submit { key: Some("k".to_owned()), wait, output, ..job })
         };
         let sent = bench.receive(CLIENT, submit(Watch::Bytes));
         let [(WORKER, Body::Job(order))] = sent.as_slice() else { panic!("{sent:?}") };

@@ -125,9 +125,7 @@ impl Node {
             }
             Body::KeepAlive if link.is_outbound() => self.worker_side().on_heartbeat_link_keepalive(link, id),
             Body::Query { user } if link.is_outbound() => self.worker_side().on_heartbeat_link_task(link, &user, now),
-            Body::Submit(_) | Body::SubmitWith(_) | Body::Call(_) | Body::InnerCall(_) | Body::Broadcast(_)
-                if link.is_outbound() =>
-            {
+            Body::Submit(_) | Body::Call(_) | Body::InnerCall(_) | Body::Broadcast(_) if link.is_outbound() => {
                 self.outbox.refuse_work(link, id, &body)
             }
             request => {
@@ -176,8 +174,10 @@ impl Node {
             return self.outbox.reply_error(&reply, error);
         }
         match body {
-            Body::Submit(submit) => self.submit(reply, *submit, None, now),
-            Body::SubmitWith(with) => self.submit(reply, with.submit, Some(&with.options), now),
+            Body::Submit(job) => {
+                let has_options = job.stated_options().is_some();
+                self.submit(reply, job.submit, has_options.then_some(&job.options), now)
+            }
             Body::WorkerStatus(status) => {
                 self.jobs().on_worker_status(reply, status.cause.unwrap_or_default(), *status, now)
             }
@@ -303,7 +303,7 @@ impl Node {
         let is_worker = || not_a_master(self.worker.as_deref(), task);
         let stops = || self.own.stopped.then(|| stopping_error(task));
         match request {
-            Body::Submit(_) | Body::SubmitWith(_) | Body::Query { .. } => is_worker().or_else(stops),
+            Body::Submit(_) | Body::Query { .. } => is_worker().or_else(stops),
             Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) | Body::Retry(_) => {
                 is_worker().or_else(stops)
             }

@@ -60,7 +60,7 @@ impl<'a> CoreView<'a> {
 
     /// If another user's job already has this submission's idempotency key, returns that user. `None` if both jobs are
     /// known to do the same work.
-    pub fn conflicting_key_owner(self, job: &mutirao_wire::SubmitWith) -> Option<String> {
+    pub fn conflicting_key_owner(self, job: &mutirao_wire::Submission) -> Option<String> {
         self.node().queue.conflicting_key_owner(&job.submit, &job.options).map(str::to_owned)
     }
 

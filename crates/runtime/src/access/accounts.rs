@@ -162,10 +162,10 @@ pub(super) fn authorise(body: &mut Body, node: CoreView<'_>, now: Time) -> Resul
         Body::Slots(message) => authorise_loan(message),
 
         // A file set has no owner, so its name would give access to the inputs of a command.
-        Body::SubmitWith(with) => {
-            with.options.files.as_ref().is_none_or(|set| is_optional(set.as_str()))
-                && with.options.variables.is_none()
-                && !with.options.batch.as_ref().is_some_and(|batch| has_commands(batch, node))
+        Body::Submit(submission) => {
+            submission.options.files.as_ref().is_none_or(|set| is_optional(set.as_str()))
+                && submission.options.variables.is_none()
+                && !submission.options.batch.as_ref().is_some_and(|batch| has_commands(batch, node))
         }
         Body::Retry(retry) => retry.files.is_none(),
         Body::Batch(query) => !has_commands(&query.name, node),
@@ -207,7 +207,7 @@ pub(super) fn authorise(body: &mut Body, node: CoreView<'_>, now: Time) -> Resul
         Body::FleetOrders(_) => !is_master,
 
         // `permits` checks the methods of these, and `hide` filters their answers.
-        Body::Submit(_) | Body::Query { .. } | Body::Course(_) | Body::Call(_) | Body::InnerCall(_) => true,
+        Body::Query { .. } | Body::Course(_) | Body::Call(_) | Body::InnerCall(_) => true,
         Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) | Body::Requeue(_) => true,
         Body::Broadcast(_) | Body::BatchChange(_) => true,
         Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::History(_) => true,

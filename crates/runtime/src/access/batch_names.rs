@@ -66,9 +66,9 @@ impl LabBatchNames {
         let resolver = BatchNameResolver { user, owners: &|name| self.owners(name, node) };
         let read = |name: &mut BatchName| *name = resolver.resolve_for_read(name);
         match body {
-            Body::SubmitWith(with) => {
-                resolve_job(&resolver, &mut with.options)?;
-                if let Some(rival) = node.conflicting_key_owner(with) {
+            Body::Submit(submission) => {
+                resolve_job(&resolver, &mut submission.options)?;
+                if let Some(rival) = node.conflicting_key_owner(submission) {
                     let detail = format!("a job of {rival} already has this key; choose another key");
                     return Err(ErrorAnswer::new("SUBMIT", ErrorCode::WrongState, detail));
                 }
@@ -105,7 +105,7 @@ impl LabBatchNames {
                 }
             }
             // These messages contain no batch name.
-            Body::Submit(_) | Body::Query { .. } | Body::Course(_) | Body::Jobs(_) | Body::Why(_) => {}
+            Body::Query { .. } | Body::Course(_) | Body::Jobs(_) | Body::Why(_) => {}
             Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) | Body::Retry(_) | Body::Requeue(_) => {}
             Body::Call(_) | Body::InnerCall(_) | Body::Broadcast(_) | Body::FleetChange(_) | Body::FleetLogs(_) => {}
             Body::History(_) | Body::Read(_) | Body::Publish(_) => {}

@@ -431,16 +431,17 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
         Body::Auth(_) if *rights == Rights::Open && body.permission() != Permission::Public => {
             Err(unauthorized("revoking needs an admin token, even with --allow-open"))
         }
-        Body::Submit(_) | Body::SubmitWith(_) => body.as_submit().map_or(Ok(()), |submit| {
+        Body::Submit(submission) => {
+            let submit = &submission.submit;
             method(&submit.service, &submit.method)?;
             // Check access only to the dependencies that are named by job id. The jobs in a batch may still change, so
             // access to them is checked when their outputs are sent.
-            let after = if let Body::SubmitWith(with) = body { with.options.after.as_ref() } else { None };
+            let after = &submission.options.after;
             let ids = after.iter().flat_map(|after| &after.names).filter_map(|name| JobId::new(name.as_str()));
             ids.map(JobRef::Id).try_for_each(|id| job(&id))?;
             // Reusing a key returns the existing job's result, so the caller needs access to that job too.
             submit.key.clone().map_or(Ok(()), |key| job(&JobRef::Key(key)))
-        }),
+        }
         Body::Call(call) => method(&call.service, &call.method),
         Body::InnerCall(call) => method(&call.service, &call.method),
         Body::Broadcast(call) => method(&call.service, &call.method),

@@ -23,15 +23,15 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{
     ABOUT_OWNER, Body, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, Json, LeaseAction, MAX_QUOTE, OPEN_PREFIX,
     Permission, RetryRequest, Role, ServiceName, Submit, WhyQuery, WorkerView, cluster_request, destructure, is_shell,
-    job_listing, literal, node_message, plain_answer, quote, work_request,
+    job_listing, node_message, plain_answer, quote, work_request,
 };
 use serde_json::{Map, Value};
 
 /// Sets the owner of a new job or schedule to the subject of the caller's token, whatever the request says.
 /// A job with `AFTER` also records whose results its submitter may read.
 pub(super) fn set_owner(rights: &Rights, body: &mut Body) {
-    if let Body::SubmitWith(with) = body
-        && let Some(after) = &mut with.options.after
+    if let Body::Submit(submission) = body
+        && let Some(after) = &mut submission.options.after
     {
         after.methods = rights.method_patterns();
     }
@@ -39,13 +39,9 @@ pub(super) fn set_owner(rights: &Rights, body: &mut Body) {
         return;
     }
     match (&mut *body, rights.owner()) {
-        (Body::SubmitWith(with), owner) => {
-            with.options.owner = owner.map(str::to_owned);
-            with.options.batch_owner = None;
-        }
-        (Body::Submit(submit), Some(owner)) => {
-            let options = literal!(JobOptions { owner: Some(owner.to_owned()), ..JobOptions::default() });
-            *body = Body::submit((**submit).clone(), options);
+        (Body::Submit(submission), owner) => {
+            submission.options.owner = owner.map(str::to_owned);
+            submission.options.batch_owner = None;
         }
         (Body::Publish(publish), Some(owner))
             if publish.key.starts_with(SCHEDULE_PREFIX) && is_single_chunk(publish) =>
@@ -57,7 +53,7 @@ pub(super) fn set_owner(rights: &Rights, body: &mut Body) {
             }
         }
         // These messages create nothing that has an owner.
-        (Body::Submit(_) | Body::Query { .. } | Body::Course(_) | Body::Publish(_) | Body::Read(_), _) => {}
+        (Body::Query { .. } | Body::Course(_) | Body::Publish(_) | Body::Read(_), _) => {}
         (Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) | Body::Retry(_) | Body::Why(_), _) => {}
         (Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Batch(_) | Body::BatchChange(_), _) => {}
         (Body::Requeue(_) | Body::Timeline(_) | Body::History(_) | Body::FleetChange(_) | Body::FleetLogs(_), _) => {}
@@ -98,8 +94,7 @@ pub(super) fn authorise(
         // A worker refuses these requests itself.
         Body::Jobs(_) | Body::Queues(_) | Body::Keys(_) if !is_master => {}
 
-        // `set_owner` has added an owner to every job of a user, so a plain `Submit` cannot occur.
-        Body::SubmitWith(with) => authorise_job(user, &mut with.submit, &mut with.options, node)?,
+        Body::Submit(submission) => authorise_job(user, &mut submission.submit, &mut submission.options, node)?,
         Body::Result(query) => resolve_own_job(user, &mut query.job, node)?,
         Body::Cancel(cancel) => resolve_own_job(user, &mut cancel.job, node)?,
         Body::Bury(job) | Body::Kick(job) | Body::Requeue(job) => resolve_own_job(user, job, node)?,

@@ -173,7 +173,7 @@ impl Reactor {
                         (
                             None,
                             Decoded::Message(Message {
-                                body: Body::Submit(_) | Body::SubmitWith(_) | Body::WorkerStatus(_) | Body::Call(_),
+                                body: Body::Submit(_) | Body::WorkerStatus(_) | Body::Call(_),
                                 ..
                             }),
                         ) => str::from_utf8(rest).ok(),

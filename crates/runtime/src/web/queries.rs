@@ -162,11 +162,10 @@ impl QueryRelay<'_> {
         }
         let may_be_command = |submit: &Submit| submit.key.is_some() || submit.service.as_str() == "shell";
         let may_touch_commands = match request {
-            Body::SubmitWith(with) => {
-                let asked = literal!(JobOptions { owner: None, ..with.options.clone() });
-                asked != JobOptions::default() || may_be_command(&with.submit)
+            Body::Submit(submission) => {
+                let asked = literal!(JobOptions { owner: None, ..submission.options.clone() });
+                asked != JobOptions::default() || may_be_command(&submission.submit)
             }
-            Body::Submit(submit) => may_be_command(submit),
             other => {
                 matches!(
                     other,

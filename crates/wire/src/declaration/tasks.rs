@@ -15,8 +15,7 @@
 //! - Each request (`ask`) and each answer with `RESPONSE` `OK` (`tell`) is a variant of [`Body`]. Its content
 //!   is a declared struct or enum, or fields with their keys, as in [`declare`](super::declare).
 //! - The first matching request is used. An enum request matches if the line has the enum's tag; a request made of
-//!   fields always matches. With `if` after its content, the line must also have one of the listed fields, and
-//!   with `with any of`, one of the fields of that declared struct.
+//!   fields always matches. With `if` after its content, the line must also have one of the listed fields.
 //! - On a protected node, the sender of a request needs the [`Permission`] after `needs`.
 //! - An answer matches if the line has the field after `if`.
 //! - The [`ParseMode`] says how requests are read. After `upper` the name of the task must be in upper case, unless
@@ -63,7 +62,7 @@ macro_rules! tasks {
     }};
     ($(
         $task:literal $manner:ident $($case:ident)? {
-            $( ask $ask:ident $(($asked:ident $(if $($given:literal)|+)? $(with any of $options:ty)?))?
+            $( ask $ask:ident $(($asked:ident $(if $($given:literal)|+)?))?
                 $({ $( $ask_field:ident: $ask_key:literal $(as $ask_codec:ty)? ),* })? needs $permission:ident; )*
             $( tell $tell:ident $(($told:ident))?
                 $({ $( $tell_field:ident: $tell_key:literal $(as $tell_codec:ty)? ),* })? $(if $only:literal)?; )*
@@ -91,7 +90,7 @@ macro_rules! tasks {
             use $crate::declaration::declare::{Codec, Declared, declare};
             match task {
                 $( $task => {$(
-                    $( if $(parts.has_any(&[$($given),+]) &&)? $(parts.has_any(<$options>::KEYS) &&)?
+                    $( if $(parts.has_any(&[$($given),+]) &&)?
                         let Some($asked) = Declared::maybe(parts)? {
                         return Ok(Some(Body::$ask($asked)));
                     } )?

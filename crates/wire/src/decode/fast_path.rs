@@ -19,9 +19,9 @@ use crate::declaration::codecs::ms;
 use crate::declaration::declare::FieldValue;
 use crate::declaration::scan::{plain_prefix_len, value_length};
 use crate::{
-    Attempt, Body, Call, DEFAULT_CALL, DEFAULT_PRIORITY, JobId, JobOrder, Json, MAX_ATTEMPTS, MAX_CALL, MAX_DELAY,
-    MAX_ID_BYTES, MAX_JSON_BYTES, MAX_PRIORITY, MAX_WAIT, Message, RequestId, ServerId, ServiceName, StatusAck, Submit,
-    Watch, WorkerStatus,
+    Attempt, Body, Call, DEFAULT_CALL, DEFAULT_PRIORITY, JobId, JobOptions, JobOrder, Json, MAX_ATTEMPTS, MAX_CALL,
+    MAX_DELAY, MAX_ID_BYTES, MAX_JSON_BYTES, MAX_PRIORITY, MAX_WAIT, Message, RequestId, ServerId, ServiceName,
+    StatusAck, Submission, Submit, Watch, WorkerStatus,
 };
 
 /// Consumes a SUBMIT, a CALL or an attempt's STATUS, followed by `end`, from the front of `text`. On `None`, nothing is
@@ -76,7 +76,7 @@ macro_rules! fields {
     };
 }
 
-fn submit(mut line: TextCursor<'_>) -> ParsedObject<'_, Submit> {
+fn submit(mut line: TextCursor<'_>) -> ParsedObject<'_, Submission> {
     fields! { line:
         "ID" => id = line.text().filter(|id| id.len() <= MAX_ID_BYTES);
         "SERVICE" => service = line.text();
@@ -110,7 +110,7 @@ fn submit(mut line: TextCursor<'_>) -> ParsedObject<'_, Submit> {
         hops: hops.unwrap_or_default(),
         ignored: None,
     };
-    Some((id, Box::new(submit), line))
+    Some((id, Box::new(Submission { submit, options: JobOptions::default() }), line))
 }
 
 fn call(mut line: TextCursor<'_>) -> ParsedObject<'_, Call> {
@@ -320,8 +320,8 @@ mod tests {
             cause: None,
         };
         let bodies = [
-            Body::Submit(Box::new(whole)),
-            Body::Submit(Box::new(Submit::new(name("a"), name("run"), Json::null()))),
+            Body::from(whole),
+            Body::from(Submit::new(name("a"), name("run"), Json::null())),
             Body::WorkerStatus(Box::new(WorkerStatus { ok: true, retry: true, detail: None, ..status.clone() })),
             Body::WorkerStatus(Box::new(status)),
         ];

@@ -79,11 +79,11 @@ fn read_declared(fields: &LineFields, task: &TaskDeclaration, mode: ParseMode) -
     {
         return Ok(Some(Body::Login(Token::new(token))));
     }
-    Ok(match read_request(task.name, parts)? {
-        // `Body::submit` turns `SubmitWith` into the simpler `Submit` if all options have their defaults.
-        Some(Body::SubmitWith(with)) => Some(Body::submit(with.submit, with.options)),
-        body => body,
-    })
+    let mut request = read_request(task.name, parts)?;
+    if let Some(Body::Submit(job)) = &mut request {
+        job.options.fit_row(&job.submit.params);
+    }
+    Ok(request)
 }
 
 fn unknown_task(name: &str) -> FieldError {

@@ -336,7 +336,7 @@ fn a_bare_job_task_asks_for_its_usage() {
 #[test]
 fn a_job_needs_no_more_than_its_service() {
     let submit = |fields: &str| match body(&format!(r#"{{"TASK":"SUBMIT",{fields}}}"#)) {
-        Body::Submit(submit) => *submit,
+        Body::Submit(job) if job.stated_options().is_none() => job.submit,
         other => panic!("{other:?}"),
     };
     let plain = submit(r#""SERVICE":"sleep""#);
@@ -534,7 +534,7 @@ fn a_worker_id_is_reused_only_for_the_same_worker() {
 #[test]
 fn user_tasks_are_read_in_any_letter_case_and_ignored_fields_are_named() {
     let submit = |line: &str| match body(line) {
-        Body::Submit(submit) => submit,
+        Body::Submit(job) if job.stated_options().is_none() => job.submit,
         other => panic!("{line}: {other:?}"),
     };
     for line in [

@@ -305,7 +305,7 @@ fn job_body() -> impl Strategy<Value = Body> {
     let instance = (server_id(), any::<String>(), place, vec(offer(), 0..3))
         .prop_map(|(server_id, name, place, services)| Instance { server_id, name, place, services });
     prop_oneof![
-        submit().prop_map(|submit| Body::Submit(Box::new(submit))),
+        submit().prop_map(Body::from),
         (job_ref(), of(duration_between(0, MAX_WAIT)), watch())
             .prop_map(|(job, wait, output)| Body::Result(Box::new(ResultQuery { job, wait, output, cursor: None }))),
         job_ref().prop_map(Body::cancel),

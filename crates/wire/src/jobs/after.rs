@@ -158,8 +158,8 @@ mod tests {
     fn after_works_as_the_only_option_and_is_validated() {
         let names = |after: &str| {
             let line = format!(r#"{{"TASK":"SUBMIT","SERVICE":"s","AFTER":{after}}}"#);
-            let Body::SubmitWith(with) = decode(line.as_bytes()).ok()?.body else { return Some(0) };
-            Some(with.options.after?.names.len())
+            let Body::Submit(submission) = decode(line.as_bytes()).ok()?.body else { panic!("{line}") };
+            Some(submission.options.after.map_or(0, |after| after.names.len()))
         };
         assert_eq!([r#""a""#, r#"["b","a","b"]"#, "[]"].map(names), [Some(1), Some(2), Some(0)]);
         assert_eq!(["7", r#"["../a"]"#, &format!("{:?}", ["a"; 33])].map(names), [None; 3]);

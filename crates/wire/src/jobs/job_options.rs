@@ -1,6 +1,4 @@
 //! The less common fields of `SUBMIT`: batch, queue, command retries, replication, files, placement and owner.
-//!
-//! A SUBMIT with none of these fields is a [`Body::Submit`]; otherwise it is a [`Body::SubmitWith`].
 
 use std::time::Duration;
 
@@ -66,9 +64,9 @@ declare! {
         pub variables: Option<ServiceName> = "VARIABLES" as NameField,
     }
 
-    /// `SUBMIT` with options.
+    /// A `SUBMIT` request.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub struct SubmitWith {
+    pub struct Submission {
         /// The job.
         pub submit: Submit = "" as Flat,
         /// The job's options.
@@ -163,24 +161,29 @@ impl StoredOptions {
     }
 }
 
+impl Submission {
+    /// The options, unless all have their defaults.
+    pub fn stated_options(&self) -> Option<&JobOptions> {
+        (self.options != JobOptions::default()).then_some(&self.options)
+    }
+}
+
+impl From<Submit> for Body {
+    fn from(submit: Submit) -> Body {
+        Body::Submit(Box::new(Submission { submit, options: JobOptions::default() }))
+    }
+}
+
 impl Body {
     /// A `SUBMIT` with these options, which may be empty.
     pub fn submit(submit: Submit, mut options: JobOptions) -> Body {
         options.fit_row(&submit.params);
-        if options == JobOptions::default() {
-            Body::Submit(Box::new(submit))
-        } else {
-            Body::SubmitWith(Box::new(SubmitWith { submit, options }))
-        }
+        Body::Submit(Box::new(Submission { submit, options }))
     }
 
-    /// The job of a `SUBMIT`, with or without options.
+    /// The job of a `SUBMIT`, without its options.
     pub fn as_submit(&self) -> Option<&Submit> {
-        match self {
-            Body::Submit(submit) => Some(submit),
-            Body::SubmitWith(with) => Some(&with.submit),
-            _ => None,
-        }
+        if let Body::Submit(job) = self { Some(&job.submit) } else { None }
     }
 }
 
@@ -194,12 +197,13 @@ mod tests {
             let line = format!(r#"{{"TASK":"SUBMIT","SERVICE":"s","{key}":{value}}}"#);
             crate::decode(line.as_bytes()).map(|message| message.body)
         };
-        assert!(matches!(decode("TREE", "true"), Ok(Body::SubmitWith(with)) if with.options.tree));
+        assert!(matches!(decode("TREE", "true"), Ok(Body::Submit(submission)) if submission.options.tree));
         // These keys only qualify `AFTER`, and mean nothing without it.
         let qualifiers = ["AFTER_SEEN", "AFTER_AS", "AFTER_JOBS", "AFTER_METHODS", "TAKE"];
         let keys = <JobOptions as crate::declaration::declare::Declared>::KEYS;
         for key in keys.iter().filter(|key| !qualifiers.contains(key)) {
-            assert!(!matches!(decode(key, r#""a""#), Ok(Body::Submit(_))), "{key} is ignored");
+            let is_ignored = matches!(decode(key, r#""a""#), Ok(Body::Submit(job)) if job.stated_options().is_none());
+            assert!(!is_ignored, "{key} is ignored");
         }
     }
 

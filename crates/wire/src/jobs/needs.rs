@@ -567,8 +567,7 @@ mod tests {
     #[test]
     fn a_job_is_plain_unless_an_option_concerns_its_worker() {
         let is_plain = |fields: &str| match round_trip(&format!(r#"{{"TASK":"SUBMIT","SERVICE":"a",{fields}}}"#)).0 {
-            Body::Submit(submit) => super::is_plain_job(submit.timeout, None),
-            Body::SubmitWith(with) => super::is_plain_job(with.submit.timeout, Some(&with.options)),
+            Body::Submit(submission) => super::is_plain_job(submission.submit.timeout, submission.stated_options()),
             other => panic!("{other:?}"),
         };
         assert!(is_plain(r#""BATCH":"b","TIMEOUT_MS":86400000,"SLOTS":1"#));
@@ -594,12 +593,12 @@ mod tests {
             (r#""GPU_MEMORY":10737418240"#, "10G of GPU memory"),
             (r#""NEEDS":["linux","GPU=2"]"#, "gpu=2, linux"),
         ] {
-            let Body::SubmitWith(with) = submit(fields) else { panic!("{fields} is ignored") };
-            assert_eq!(with.options.needs.to_string(), text);
-            assert!(with.submit.ignored.is_none() && !super::is_plain_job(None, Some(&with.options)));
+            let Body::Submit(submission) = submit(fields) else { panic!("{fields} is ignored") };
+            assert_eq!(submission.options.needs.to_string(), text);
+            assert!(submission.submit.ignored.is_none() && !super::is_plain_job(None, Some(&submission.options)));
         }
-        assert!(matches!(submit(r#""NEEDS":[]"#), Body::Submit(_)));
-        let Body::SubmitWith(one) = submit(r#""SLOTS":1"#) else { panic!("the slot is forgotten") };
+        assert!(matches!(submit(r#""NEEDS":[]"#), Body::Submit(job) if job.stated_options().is_none()));
+        let Body::Submit(one) = submit(r#""SLOTS":1"#) else { panic!("the slot is forgotten") };
         assert!(
             one.options.needs.has_explicit_single_slot()
                 && super::Needs::for_job(&one.submit, Some(&one.options)).is_plain()
@@ -636,9 +635,12 @@ mod tests {
     fn ignored_names_neither_count_nor_restrict_a_job() {
         let needs = r#"["mutirao-setup","a","b","c","d","e","f","g","h","Mutirao-own-path"]"#;
         let (body, line) = round_trip(&format!(r#"{{"TASK":"SUBMIT","SERVICE":"shell","NEEDS":{needs}}}"#));
-        let Body::SubmitWith(with) = body else { panic!("{body:?}") };
+        let Body::Submit(submission) = body else { panic!("{body:?}") };
         assert!(!line.contains("mutirao-"), "{line}");
-        assert_eq!(super::Needs::for_job(&with.submit, Some(&with.options)).to_string(), "a, b, c, d, e, f, g, h");
+        assert_eq!(
+            super::Needs::for_job(&submission.submit, Some(&submission.options)).to_string(),
+            "a, b, c, d, e, f, g, h"
+        );
     }
 
     #[test]
@@ -646,9 +648,9 @@ mod tests {
         let params = r#"{"project":{"root":"/a","needs_own_path":true}}"#;
         let fields = format!(r#""PARAMS":{params},"NEEDS":["a"],"IMPLIED":{{"CONDA":true}}"#);
         let (body, _) = round_trip(&format!(r#"{{"TASK":"SUBMIT","SERVICE":"shell",{fields}}}"#));
-        let Body::SubmitWith(with) = body else { panic!("{body:?}") };
-        assert_eq!(with.options.needs.implied(), Default::default());
-        let needs = super::Needs::for_job(&with.submit, Some(&with.options)).with_memory(1024);
+        let Body::Submit(submission) = body else { panic!("{body:?}") };
+        assert_eq!(submission.options.needs.implied(), Default::default());
+        let needs = super::Needs::for_job(&submission.submit, Some(&submission.options)).with_memory(1024);
         assert_eq!(needs.to_string(), "1K of memory, a, a worker that can show the project at its own path");
         let sent = super::FieldValue::json_text(needs.0.as_deref().unwrap());
         assert_eq!(sent, r#"{"MEMORY":1024,"NEEDS":["a"],"IMPLIED":{"SHELL":true,"OWN_PATH":true}}"#);

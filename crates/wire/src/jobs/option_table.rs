@@ -39,7 +39,7 @@ use OptionKind::{Batch, Count, Dependency, List, Name, Paths, Size, Switch, Time
 use crate::declaration::declare::FieldValue;
 use crate::{
     InvalidInput, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY, MAX_SLOTS, ServiceName,
-    SubmitWith,
+    Submission,
 };
 
 /// All options, in the order in which messages list the keys of a job file. New ones go at the end.
@@ -131,7 +131,7 @@ pub struct JobOption {
 }
 
 /// Stores an option's value in a job.
-pub type Setter<T, Outcome = ()> = fn(&mut SubmitWith, T) -> Outcome;
+pub type Setter<T, Outcome = ()> = fn(&mut Submission, T) -> Outcome;
 
 /// The type and range of an option's value, and where the value goes.
 #[derive(Clone, Copy)]
@@ -186,7 +186,7 @@ impl JobOption {
     }
 }
 
-fn set_named_needs(job: &mut SubmitWith, names: Vec<String>) -> Result<(), InvalidInput> {
+fn set_named_needs(job: &mut Submission, names: Vec<String>) -> Result<(), InvalidInput> {
     job.options.needs = job.options.needs.clone().with_named(names)?;
     Ok(())
 }
@@ -239,7 +239,7 @@ mod tests {
     /// Returns the line of a job after `set`, if a master accepts it.
     fn accepted<T, Outcome>(set: Setter<T, Outcome>, value: T) -> Option<String> {
         let submit = Submit::new(ServiceName::run(), ServiceName::run(), Json::null());
-        let mut job = SubmitWith { submit, options: JobOptions::default() };
+        let mut job = Submission { submit, options: JobOptions::default() };
         set(&mut job, value);
         let mut line = Vec::new();
         crate::encode(&Message::plain(Body::submit(job.submit, job.options)), &mut line);

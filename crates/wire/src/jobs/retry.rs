@@ -7,7 +7,7 @@ use super::needs::{MAX_MEMORY, SubmittedNeeds};
 use crate::declaration::codecs::{InRange, ms};
 use crate::declaration::declare::{Declared, FieldValue, Flat, Sparse, declare};
 use crate::option_table::{JOB_OPTIONS, JobOption};
-use crate::{JobOptions, JobRef, MAX_JOB_TIME, MAX_SLOTS, Needs, ServiceName, SubmitWith};
+use crate::{JobOptions, JobRef, MAX_JOB_TIME, MAX_SLOTS, Needs, ServiceName, Submission};
 
 declare! {
     /// The changes to make to a job before it runs again. Omitted fields keep their values.
@@ -65,7 +65,7 @@ impl RetryOptions {
 
     /// The changes that give a job the options of `wanted`. `None` if one of them is out of range.
     #[doc(hidden)]
-    pub fn towards(wanted: &SubmitWith) -> Option<RetryOptions> {
+    pub fn towards(wanted: &Submission) -> Option<RetryOptions> {
         RetryOptions::read_json(&wanted.json_text())
     }
 }

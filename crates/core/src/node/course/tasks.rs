@@ -76,7 +76,7 @@ impl DialectHandler<'_> {
                 let job = Submit::new(sum_range(), ServiceName::run(), Json::of(&json!(range)));
                 let job = Submit { key: Some(key), timeout: Some(TASK_TIMEOUT), attempts: Some(ATTEMPTS), ..job };
                 let reply = self.defer(requester.reply.link, PendingCourseRequest::Submit(requester, task_id));
-                return self.outbox.redispatch(reply, Body::Submit(Box::new(job)));
+                return self.outbox.redispatch(reply, Body::from(job));
             }
         };
         self.course.answer(requester, refusal, now);

@@ -44,7 +44,7 @@ fn a_wait_that_expires_before_the_job_is_durable_is_answered_once_it_is() {
     for wait in [0, 5] {
         let submit = Submit { wait: Some(Duration::from_millis(wait)), ..job("sleep", "run") };
         let begun = node.own.now;
-        assert_eq!(exchange(&mut node, 0, Body::Submit(Box::new(submit)), begun), []);
+        assert_eq!(exchange(&mut node, 0, Body::from(submit), begun), []);
         let later = begun + Duration::from_millis(10);
         node.handle(Input::Tick, later);
         assert_eq!(sent_on(&mut node, 0), [], "no answer before the job is durable");
@@ -86,7 +86,7 @@ fn a_client_waiting_for_a_slow_disk_gets_an_error_and_never_an_acceptance() {
     let mut node = node(Durability::Fsync);
     let submit = |key: Option<&str>, wait| {
         let wait = Some(Duration::from_millis(wait)).filter(|wait| !wait.is_zero());
-        Body::Submit(Box::new(Submit { key: key.map(str::to_owned), wait, ..job("sleep", "run") }))
+        Body::from(Submit { key: key.map(str::to_owned), wait, ..job("sleep", "run") })
     };
     assert_eq!(exchange(&mut node, 0, submit(Some("k"), 300), Time::ZERO), []);
     assert_eq!(exchange(&mut node, 2, submit(None, 1500), Time::ZERO), []);
@@ -116,7 +116,7 @@ fn a_client_waiting_for_a_slow_disk_gets_an_error_and_never_an_acceptance() {
 #[test]
 fn a_change_stalled_on_a_slow_disk_gets_an_error_saying_that_it_may_not_last() {
     let mut node = node(Durability::Fsync);
-    exchange(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), Time::ZERO);
+    exchange(&mut node, 0, Body::from(job("sleep", "run")), Time::ZERO);
     node.handle(Input::Written { through: mutirao_state_machine::Ticket(1) }, Time::ZERO);
     let answers = sent_on(&mut node, 0);
     let [Body::JobAnswer(answer)] = answers.as_slice() else { panic!("{answers:?}") };
@@ -144,7 +144,7 @@ fn a_disk_that_keeps_completing_writes_is_not_slow_even_after_a_long_wait() {
     for nth in 0..30u64 {
         let link = 2 * (nth % 5);
         let now = Time::ZERO + Duration::from_millis(nth * 500);
-        assert_eq!(exchange(&mut node, link, Body::Submit(Box::new(job("sleep", "run"))), now), []);
+        assert_eq!(exchange(&mut node, link, Body::from(job("sleep", "run")), now), []);
         assert_eq!(advance_to(&mut node, nth * 500 + 400), []);
         let now = node.own.now;
         node.handle(Input::Written { through: mutirao_state_machine::Ticket(nth + 1) }, now);
@@ -155,7 +155,7 @@ fn a_disk_that_keeps_completing_writes_is_not_slow_even_after_a_long_wait() {
 #[test]
 fn the_next_page_of_jobs_begins_after_a_job_of_this_master() {
     let mut node = node(Durability::Memory);
-    exchange(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), Time::ZERO);
+    exchange(&mut node, 0, Body::from(job("sleep", "run")), Time::ZERO);
     let page = |after: &str| {
         let after = mutirao_wire::JobId::new(after);
         Body::Jobs(Box::new(JobsQuery { list: true, after, ..JobsQuery::default() }))
@@ -208,7 +208,7 @@ fn the_wait_reason_mentions_draining_workers() {
     comes(&mut node, 1, 0);
     assert_eq!(why(&node), "waits: all 2 workers that offer `x` are draining");
     comes(&mut node, 0, 1);
-    exchange(&mut node, 0, Body::Submit(Box::new(job("x", "run"))), Time::ZERO);
+    exchange(&mut node, 0, Body::from(job("x", "run")), Time::ZERO);
     let mixed = "waits: 2 workers offer `x`; those that are not quarantined or draining are busy; it is next";
     assert_eq!(why(&node), mixed);
 }
@@ -226,7 +226,7 @@ fn a_client_waiting_for_a_failed_write_gets_an_error() {
     let known = || JobRef::Key("k".to_owned());
     let query = |wait| ResultQuery { job: known(), wait, output: Watch::No, cursor: None };
     let submit = Submit { key: Some("k".to_owned()), ..job("sleep", "run") };
-    exchange(&mut node, 0, Body::Submit(Box::new(submit)), Time::ZERO);
+    exchange(&mut node, 0, Body::from(submit), Time::ZERO);
     node.handle(Input::Written { through: mutirao_state_machine::Ticket(1) }, Time::ZERO);
     assert_eq!(sent_on(&mut node, 0).len(), 1);
     assert_eq!(exchange(&mut node, 2, Body::cancel(known()), Time::ZERO), []);
@@ -274,7 +274,7 @@ proptest! {
             let (link, body) = match step {
                 0..=2 => {
                     submitted += 1;
-                    (0, Body::Submit(Box::new(Submit { wait: Some(MAX_WAIT), ..job("x", "run") })))
+                    (0, Body::from(Submit { wait: Some(MAX_WAIT), ..job("x", "run") }))
                 }
                 _ => {
                     let nth = step - 3;
@@ -379,12 +379,12 @@ fn clients_are_redirected_only_after_five_seconds_without_a_borrowed_worker() {
     for link in [2, 4] {
         node.handle(Input::LinkOpened { link: LinkId(link), local: near, remote: near }, Time::ZERO);
     }
-    (0..2).for_each(|_| drop(exchange(&mut node, 2, Body::Submit(Box::new(job("nobody", "run"))), Time::ZERO)));
+    (0..2).for_each(|_| drop(exchange(&mut node, 2, Body::from(job("nobody", "run")), Time::ZERO)));
     assert!(node.load.saturated_since().is_some());
     let sent_on = |node: &mut Node, at: u64| {
         advance_to(node, at);
         let submit = Submit { follow: true, ..job("nobody", "run") };
-        let sent = exchange(node, 2, Body::Submit(Box::new(submit)), Time::ZERO + Duration::from_millis(at));
+        let sent = exchange(node, 2, Body::from(submit), Time::ZERO + Duration::from_millis(at));
         matches!(sent.as_slice(), [Body::Redirect(_)])
     };
     assert!(!sent_on(&mut node, 4_900));
@@ -448,7 +448,7 @@ fn reserved_workers_are_not_reported_as_busy() {
     reserve(&mut node, "w2");
     assert_eq!(why(&node), "waits: all 2 workers that offer `sleep` are promised to other masters");
     comes(&mut node, 6, "w3");
-    exchange(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), Time::ZERO);
+    exchange(&mut node, 0, Body::from(job("sleep", "run")), Time::ZERO);
     let some = "waits: 3 workers offer `sleep`; those that are not quarantined, draining or promised to other masters are busy; it is next";
     assert_eq!(why(&node), some);
     node.farm.cancel_move(&ServerId::new("w1").unwrap(), Time::ZERO);
@@ -470,7 +470,7 @@ fn about_to_start() -> Node {
     let mut node = node(Durability::Fsync);
     let alive = br#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["sleep"]}"#;
     exchange(&mut node, 2, mutirao_wire::decode(alive).unwrap().body, Time::ZERO);
-    exchange(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), Time::ZERO);
+    exchange(&mut node, 0, Body::from(job("sleep", "run")), Time::ZERO);
     assert_eq!(written(&mut node, 1), [], "the order waits");
     node
 }
@@ -545,7 +545,7 @@ fn a_worker_may_forget_a_result_only_when_it_is_durable() {
     let mut node = node(Durability::Fsync);
     let now = Time::ZERO;
     exchange(&mut node, 2, line(r#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["sleep"]}"#), now);
-    exchange(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), now);
+    exchange(&mut node, 0, Body::from(job("sleep", "run")), now);
     node.handle(Input::Written { through: mutirao_state_machine::Ticket(1) }, now);
     assert_eq!(sent_on(&mut node, 2), [], "the order waits until its start is stored");
     node.handle(Input::Written { through: mutirao_state_machine::Ticket(2) }, now);
