@@ -56,7 +56,18 @@ impl EventStreams {
         if *facts != Facts::default() {
             facts.of = seq.to_string();
         }
-        Event { seq, kind, server_id, address, detail, job_id: None, loan_id: None, facts }
+        Event {
+            seq,
+            kind,
+            server_id,
+            address,
+            detail,
+            job_id: None,
+            loan_id: None,
+            facts,
+            service: None,
+            worker_name: None,
+        }
     }
 
     pub(crate) fn next_seq(&mut self) -> u64 {

@@ -3,7 +3,6 @@
 //! All masters' reports of the same event get the same summary, which is how duplicates are recognised.
 
 use mutirao_wire::EventKind::{self, *};
-use mutirao_wire::incident::IncidentKind;
 use mutirao_wire::log_text::before;
 use mutirao_wire::{HistoryEntry, LoanView};
 
@@ -55,7 +54,7 @@ pub(super) fn summarise(entry: &HistoryEntry) -> String {
         Some(MemberRemoved) => Some("The group has removed a master".to_owned()),
         Some(QuorumLost) => Some("The group has lost its majority".to_owned()),
         Some(QuorumBack) => Some("The group has a majority again".to_owned()),
-        None if entry.state == IncidentKind::Crashed.as_str() => Some(before(detail, ": ").to_owned()),
+        Some(ServiceCrashed) => Some(before(detail, ": ").to_owned()),
         _ => None,
     };
     summary.unwrap_or_else(|| before(detail, "; ").replace('`', ""))

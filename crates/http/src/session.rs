@@ -197,9 +197,6 @@ impl HttpSession {
     /// Writes a message from the core: the answer to the current request, or a stream event.
     pub fn answer(&mut self, api: &mut Api, view: NodeView<'_>, message: &Message, out: &mut Vec<u8>) {
         match (self.state, &message.body) {
-            (SessionState::Streaming, Body::Incident(it)) => {
-                self.stream(view, &answers::event(Some(it.seq), message), out)
-            }
             (SessionState::Streaming, Body::Event(event)) => {
                 self.stream(view, &answers::event(Some(event.seq), message), out)
             }

@@ -186,7 +186,7 @@ impl Metrics {
         }
         let events = page.metric("events", "Events on this node, except those of finished jobs and of apps.");
         // The core omits most JOB_ENDED events when there are no subscribers, so their count would be wrong.
-        for kind in EventKind::ALL.into_iter().filter(|kind| *kind != EventKind::JobEnded) {
+        for kind in EventKind::ALL.into_iter().filter(|kind| *kind != EventKind::JobEnded && !kind.is_about_app()) {
             events.add(&[("event", kind.as_str())], self.event_count(kind));
         }
     }

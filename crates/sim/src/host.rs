@@ -384,7 +384,7 @@ impl NativeHost {
             }
             Output::Event(event) => {
                 log::debug!(target: TARGET, "{now:?} host {host}: {}: {}", event.kind.as_str(), event.detail);
-                self.observations.push(NodeObservation::Event(event));
+                self.observations.push(NodeObservation::Event(*event));
             }
             Output::Log { text, .. } => log::debug!(target: TARGET, "{now:?} host {host}: {text}"),
             Output::Datagram { to, datagram } => {

@@ -101,7 +101,7 @@ pub enum Output {
     Report(Box<MasterReport>),
     /// A cluster event for the event loop to display. The core itself sends it to the links that subscribed with
     /// `EVENTS`.
-    Event(Event),
+    Event(Box<Event>),
     /// A line for the log.
     Log {
         /// The severity.

@@ -19,7 +19,6 @@ use mutirao_queue::history::{HistoryRecord, HistoryRecords, RINGS, RecordPayload
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::guests::GuestView;
-use mutirao_wire::incident::IncidentKind;
 use mutirao_wire::{EventKind, JobStatus, LoanId, ServerId, ServiceName};
 
 use super::disk::if_found;
@@ -175,11 +174,9 @@ impl RingLog {
                 RecordPayload::Job { number, status, service, method, attempt, took_ms, owner: loan.map(Box::from) }
             }
             None if state == GUEST => RecordPayload::Guest(Box::new(GuestView::parse(&loan?)?)),
-            None => match IncidentKind::parse(&state) {
-                Some(kind) => RecordPayload::Incident { kind, app: ServiceName::new(loan?)? },
-                None => {
-                    RecordPayload::Event { kind: EventKind::parse(&state)?, loan: loan.and_then(LoanId::new), facts }
-                }
+            None => match EventKind::parse(&state)? {
+                kind if kind.is_about_app() => RecordPayload::Incident { kind, app: ServiceName::new(loan?)? },
+                kind => RecordPayload::Event { kind, loan: loan.and_then(LoanId::new), facts },
             },
         };
         let at = at.saturating_sub(epoch);

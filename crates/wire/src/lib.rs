@@ -55,7 +55,7 @@ pub use cluster::access::*;
 pub use cluster::event::*;
 pub use cluster::nodes::*;
 pub use cluster::why::*;
-pub use cluster::{doctor, expiry, gossip, incident, shared, third_party};
+pub use cluster::{doctor, expiry, gossip, shared, third_party};
 pub use consensus::group::*;
 pub use consensus::ledger::*;
 pub use consensus::ledger_json::{group_id, raft_ids};

@@ -88,10 +88,6 @@ cloned_once! {
         },
         /// `EVENTS` with `EVENT`: one event of the stream. It gets no reply.
         Event(Box<Event>),
-        /// An event about an app. This type is only used for sending: `decode` ignores the line, as it does any unknown
-        /// kind of event.
-        #[doc(hidden)]
-        Incident(Box<crate::incident::Incident>),
         /// `LEAVE`: a native peer announces on its own connection that it is leaving. The receiver marks it as LEFT,
         /// and does not reply.
         Leave {

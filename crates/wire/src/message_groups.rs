@@ -45,7 +45,7 @@ groups! {
 
     /// Matches the answers and events that are the same for everyone who may receive them.
     plain_answer:
-        HeartbeatAnswer, GossipAck, GossipPage, HelloAnswer, NodesAnswer, LoadAnswer, EventsAnswer, Event, Incident,
+        HeartbeatAnswer, GossipAck, GossipPage, HelloAnswer, NodesAnswer, LoadAnswer, EventsAnswer, Event,
         RetryAnswer, UsageAnswer, JobAnswer, BatchAnswer, QueuesAnswer, StatsAnswer, FailingAnswer, CallAnswer,
         CallsAnswer, Redirect, WorkersAnswer, ControlAnswer, WorkerWelcome, NoTask, StatusAck, ElectionAccepted,
         ElectAnswer, ElectVote, LedgerAnswer, AgreeAnswer, ExerciseAnswer, MembersAnswer, Admission, MembersDone,

@@ -386,6 +386,8 @@ mod tests {
             job_id: None,
             loan_id: None,
             facts: Box::default(),
+            service: None,
+            worker_name: None,
         };
         let counts = Some(LoanWorkerCounts { local: 3, lent: 0, borrowed: 1 });
         let text = event_line(&event, counts, LoanOutputFormat::Text);

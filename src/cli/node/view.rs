@@ -431,6 +431,8 @@ pub(crate) mod tests {
             job_id: None,
             loan_id: None,
             facts: Box::default(),
+            service: None,
+            worker_name: None,
         };
         assert_eq!(event_text(&event), "ALIVE 127.0.0.1:9102 (ab12cd34): answered");
         let line: Value = serde_json::from_str(&event_json(&event, 1.5)).unwrap();
@@ -450,6 +452,8 @@ pub(crate) mod tests {
             job_id: None,
             loan_id: None,
             facts: Box::default(),
+            service: None,
+            worker_name: None,
         };
         assert_eq!(event_text(&event("127.0.0.1:9102")), "LOAN_REFUSED (127.0.0.1:9102): no");
         assert_eq!(event_text(&event("2f1e9b3c-77aa-4c11-9d7e-0123456789ab")), "LOAN_REFUSED (2f1e9b3c): no");

@@ -641,6 +641,8 @@ mod tests {
             job_id: None,
             loan_id: None,
             facts: Box::default(),
+            service: None,
+            worker_name: None,
         }
     }
 

@@ -4,9 +4,8 @@ use mutirao_queue::history::classify;
 use mutirao_queue::history::search::PendingPeer;
 use mutirao_state_machine::LogLevel;
 use mutirao_state_machine::links::Reply;
-use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, Event, HistoryQuery, Message, NodeEntry, Role, ServerId, Status, Unreached};
+use mutirao_wire::{Body, Event, EventKind, HistoryQuery, Message, NodeEntry, Role, ServerId, Status, Unreached};
 
 use super::subjects::HistoryHandler;
 
@@ -39,15 +38,15 @@ impl HistoryHandler<'_> {
 
     /// Logs an incident that affects an app, adds it to the history, and sends it to the clients that subscribe to
     /// events.
-    pub(super) fn publish_incident(&mut self, mut incident: Incident) {
+    pub(super) fn publish_incident(&mut self, mut incident: Event) {
         incident.seq = self.outbox.events.next_seq();
-        let level = if incident.kind == IncidentKind::Moved { LogLevel::Info } else { LogLevel::Warn };
+        let level = if incident.kind == EventKind::ServiceMoved { LogLevel::Info } else { LogLevel::Warn };
         self.outbox.log(level, format!("{}: {}", incident.kind.as_str(), incident.detail));
         for link in self.outbox.events.streams().collect::<Vec<_>>() {
-            self.outbox.send(link, Message::plain(Body::Incident(Box::new(incident.clone()))));
+            self.outbox.send(link, Message::plain(Body::Event(Box::new(incident.clone()))));
         }
         self.record_jobs();
-        if let Some((worker, name)) = incident.worker.as_ref().zip(incident.name.as_ref()) {
+        if let Some((worker, name)) = incident.server_id.as_ref().zip(incident.worker_name.as_ref()) {
             self.history.record_name(worker, name, |id| self.farm.is_borrowed(id).is_some());
         }
         self.history.add_incident(incident, self.own.now);

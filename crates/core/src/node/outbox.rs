@@ -144,7 +144,7 @@ impl NodeOutbox {
             let message = Message::plain(Body::Event(Box::new(event.clone())));
             self.outputs.push_back(Output::Send { link, message });
         }
-        self.outputs.push_back(Output::Event(event));
+        self.outputs.push_back(Output::Event(Box::new(event)));
     }
 
     pub(super) fn log(&mut self, level: LogLevel, text: String) {

@@ -156,7 +156,7 @@ mod tests {
             while let Some(output) = self.node.poll_output() {
                 match output {
                     Output::Report(report) => self.reports.push((self.now, *report)),
-                    Output::Event(event) => self.events.push(event),
+                    Output::Event(event) => self.events.push(*event),
                     Output::Open { link, .. } => self.opened.push(link),
                     Output::Send { link, message } => self.sent.push((link, message)),
                     _ => {}

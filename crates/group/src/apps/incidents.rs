@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::apps::{AppSync, InstanceReport};
-use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;
-use mutirao_wire::{AppName, MAX_QUOTE, ServerId, quote};
+use mutirao_wire::{AppName, Event, EventKind, MAX_QUOTE, ServerId, quote};
 
 use crate::ledger::{InstanceLease, Ledger};
 
@@ -59,7 +58,23 @@ pub(crate) struct IncidentTracker {
     /// The names of workers, by their ids.
     names: SortedMap<String, String>,
     /// The incidents that have not been published yet.
-    pub(crate) pending: Vec<Incident>,
+    pub(crate) pending: Vec<Event>,
+}
+
+/// An event about an app. The node gives it a number when it publishes it.
+fn app_event(kind: EventKind, app: AppName, detail: String) -> Event {
+    Event {
+        kind,
+        seq: 0,
+        server_id: None,
+        address: None,
+        detail,
+        job_id: None,
+        loan_id: None,
+        service: Some(app),
+        worker_name: None,
+        facts: Box::default(),
+    }
 }
 
 impl IncidentTracker {
@@ -97,7 +112,7 @@ impl IncidentTracker {
                 true => "the old instance is being replaced".to_owned(),
             };
             let text = format!("moves from {} to {}: {why}", self.name_of(&old), self.name_of(instance));
-            self.add_incident(instance, IncidentKind::Moved, &text);
+            self.add_incident(instance, EventKind::ServiceMoved, &text);
         }
         if is_new_term {
             self.reporting = leader_term.map(|term| (term, ledger.index()));
@@ -120,8 +135,7 @@ impl IncidentTracker {
                 tracked.counts.rollbacks += 1;
                 let note = record.note.as_deref().unwrap_or("an update was rolled back");
                 let detail = format!("{app} goes back to revision {}; {note}", tracked.revision);
-                let kind = IncidentKind::RolledBack;
-                self.pending.push(Incident { kind, seq: 0, app: app.clone(), worker: None, name: None, detail });
+                self.pending.push(app_event(EventKind::ServiceRolledBack, app.clone(), detail));
             }
         }
     }
@@ -169,7 +183,7 @@ impl IncidentTracker {
         if paused_until > now + CRASH_REPORT_INTERVAL * (CRASH_BURST - 1) {
             text += &format!("; further failures are reported every {} minutes", CRASH_REPORT_INTERVAL.as_secs() / 60);
         }
-        self.add_incident(instance, IncidentKind::Crashed, &text);
+        self.add_incident(instance, EventKind::ServiceCrashed, &text);
     }
 
     fn name_of(&self, instance: &InstanceLease) -> String {
@@ -177,11 +191,12 @@ impl IncidentTracker {
     }
 
     /// Queues an incident. `text` follows the instance's name in the message.
-    fn add_incident(&mut self, instance: &InstanceLease, kind: IncidentKind, text: &str) {
+    fn add_incident(&mut self, instance: &InstanceLease, kind: EventKind, text: &str) {
         let app = instance.app.clone();
         let detail = format!("{app}.{} {text}", instance.index);
         let name = Some(self.name_of(instance));
-        self.pending.push(Incident { kind, seq: 0, app, worker: ServerId::new(instance.worker()), name, detail });
+        let server_id = ServerId::new(instance.worker());
+        self.pending.push(Event { server_id, worker_name: name, ..app_event(kind, app, detail) });
     }
 }
 

@@ -136,7 +136,7 @@ pub enum GroupNotice {
     /// The group has apps, and their records may have changed.
     Apps,
     /// An app incident to publish. The node assigns the event's sequence number.
-    Incident(Box<mutirao_wire::incident::Incident>),
+    Incident(Box<mutirao_wire::Event>),
     /// These workers have new owners.
     Adopted(Vec<Adoption>),
     /// Apply a group-wide setting, or clear it if `value` is `None`. Depending on the setting, `value` is a number of

@@ -18,9 +18,8 @@ use std::sync::Arc;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::facts::Facts;
-use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;
-use mutirao_wire::{EventKind, HistoryKind, JobStatus, LoanId, ServerId, ServiceName, quote};
+use mutirao_wire::{Event, EventKind, HistoryKind, JobStatus, LoanId, ServerId, ServiceName, quote};
 
 /// The names and capacities of the history's ring buffers. They are separate so that frequent records do not evict rare
 /// ones.
@@ -65,7 +64,7 @@ pub enum RecordPayload {
         facts: Option<Box<Facts>>,
     },
     Incident {
-        kind: IncidentKind,
+        kind: EventKind,
         app: ServiceName,
     },
     /// A neighbour's guest job finished on this master.
@@ -95,11 +94,11 @@ pub fn classify(kind: EventKind) -> (HistoryKind, bool) {
         LoanAsked | LoanAccepted | LoanRefused => (HistoryKind::Loan, false),
         WorkerLent | WorkerBorrowed | WorkerRecalled | WorkerReturned | LoanEnded => (HistoryKind::Loan, true),
         Leader => (HistoryKind::Election, false),
-        WorkerLost | WorkerQuarantined => (HistoryKind::Failure, true),
+        WorkerLost | WorkerQuarantined | ServiceCrashed | ServiceRolledBack => (HistoryKind::Failure, true),
         PeerTimeout | StoreFailed | StoreSlow | QuorumLost | Twins | SupervisorUnreachable => {
             (HistoryKind::Failure, false)
         }
-        _ => (HistoryKind::Event, matches!(kind, WorkerJoined | WorkerLeft | WorkerAdopted)),
+        _ => (HistoryKind::Event, matches!(kind, WorkerJoined | WorkerLeft | WorkerAdopted | ServiceMoved)),
     }
 }
 
@@ -189,8 +188,10 @@ impl History {
         self.add(node, RecordPayload::Event { kind, loan, facts }, one_line_text(detail), now);
     }
 
-    pub fn add_incident(&mut self, Incident { kind, app, worker, detail, .. }: Incident, now: Time) {
-        self.add(worker, RecordPayload::Incident { kind, app }, one_line_text(&detail), now);
+    /// Records an event about an app.
+    pub fn add_incident(&mut self, Event { kind, service, server_id, detail, .. }: Event, now: Time) {
+        let Some(app) = service else { return };
+        self.add(server_id, RecordPayload::Incident { kind, app }, one_line_text(&detail), now);
     }
 
     fn open_loan(&self, kind: EventKind, worker: &ServerId) -> Option<LoanId> {

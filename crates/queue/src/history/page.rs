@@ -50,9 +50,10 @@ impl HistoryRecord {
     fn class(&self) -> (HistoryKind, &'static str, bool) {
         match self.payload {
             RecordPayload::Job { status, .. } => (HistoryKind::Job, status.as_str(), true),
-            RecordPayload::Event { kind, .. } => (classify(kind).0, kind.as_str(), classify(kind).1),
+            RecordPayload::Event { kind, .. } | RecordPayload::Incident { kind, .. } => {
+                (classify(kind).0, kind.as_str(), classify(kind).1)
+            }
             RecordPayload::Guest(ref guest) => (HistoryKind::Job, guest.status().as_str(), true),
-            RecordPayload::Incident { kind, .. } => (kind.history_kind(), kind.as_str(), true),
         }
     }
 }

@@ -246,6 +246,7 @@ fn withhold(body: &mut Body, node: CoreView<'_>) -> Outgoing {
     hide(body, node);
     let send_if = |is_public: bool, otherwise| if is_public { Outgoing::Send } else { otherwise };
     match body {
+        Body::Event(event) if event.kind.is_about_app() => Outgoing::Drop,
         Body::Event(event) => {
             let job = event.job_id.clone().map(JobRef::Id);
             let is_other_job = job.and_then(|job| node.method_of(&job)).is_some_and(|it| !is_command(it.0));
@@ -256,7 +257,7 @@ fn withhold(body: &mut Body, node: CoreView<'_>) -> Outgoing {
             Change::Removed { key, .. } => send_if(is_public_value(key, node), Outgoing::Drop),
             Change::Current => Outgoing::Send,
         },
-        Body::Incident(_) | Body::FleetOrders(_) => Outgoing::Drop,
+        Body::FleetOrders(_) => Outgoing::Drop,
         Body::Agree(agree) => send_if(!mutirao_group::may_hold_apps(&agree.kind), Outgoing::Drop),
         Body::Job(order) => send_if(!is_command(&order.service), Outgoing::Refuse),
         Body::Call(call) => send_if(!is_command(&call.service), Outgoing::Refuse),
@@ -304,7 +305,7 @@ fn is_public_entry(entry: &HistoryEntry) -> bool {
     let is_of_other_service = entry.service.as_ref().is_some_and(|service| !is_command(service));
     match entry.kind {
         HistoryKind::Job => is_of_other_service,
-        // The events of apps have no `EventKind`.
-        _ => EventKind::parse(&entry.state).is_some_and(|kind| is_public_event(kind) || is_of_other_service),
+        _ => EventKind::parse(&entry.state)
+            .is_some_and(|kind| !kind.is_about_app() && (is_public_event(kind) || is_of_other_service)),
     }
 }

@@ -387,7 +387,7 @@ impl AccessGate<'_> {
 
     /// Whether this unsolicited message must be hidden from the client on this link.
     fn is_hidden_from(&mut self, link: LinkId, body: &Body) -> bool {
-        if !matches!(body, Body::Event(_) | Body::Incident(_)) {
+        if !matches!(body, Body::Event(_)) {
             return false;
         }
         let rights = self.sockets.connections.find(link).map(|slot| self.rights(slot));

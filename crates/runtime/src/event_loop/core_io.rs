@@ -178,7 +178,7 @@ impl Reactor {
                 if !is_private {
                     self.observers.in_process.event(&event);
                 }
-                self.observers.event(event);
+                self.observers.event(*event);
             }
             Output::Log { level, text } => {
                 let level = match level {

@@ -139,6 +139,8 @@ fn printed(seq: u64) -> Body {
         job_id: None,
         loan_id: None,
         facts: Box::default(),
+        service: None,
+        worker_name: None,
     }))
 }
 

@@ -2,7 +2,7 @@
 
 use crate::declaration::declare::{OrDefault, declare, words};
 use crate::facts::{EventFacts, Facts};
-use crate::{Address, JobId, LoanId, ServerId};
+use crate::{Address, JobId, LoanId, ServerId, ServiceName};
 
 declare! {
     /// A cluster event, as streamed by `EVENTS`.
@@ -22,6 +22,10 @@ declare! {
         pub job_id: Option<JobId> = "JOB_ID",
         /// `LOAN_ID` of the loan that begins or ends.
         pub loan_id: Option<LoanId> = "LOAN_ID",
+        /// `SERVICE`: the name of the app that the event is about.
+        pub service: Option<ServiceName> = "SERVICE",
+        /// `ON`: the name of the worker, if the event is about one instance of an app.
+        pub worker_name: Option<String> = "ON",
         /// `FACTS`: the values that `detail` mentions.
         #[doc(hidden)]
         pub facts: Box<Facts> = "FACTS" as EventFacts,
@@ -35,6 +39,8 @@ enum EventTag {
     Farm,
     /// The event may recur while the same condition lasts. Events without this tag report a change of state.
     Repeats,
+    /// The event is about an app. Only the leader reports it.
+    App,
 }
 
 /// Declares the event kinds from a table. Each row has a description, the wire name and optional tags.
@@ -143,6 +149,12 @@ kinds! {
     SupervisorUnreachable = "SUPERVISOR_UNREACHABLE" is Repeats;
     /// This node is stopping.
     Stopping = "STOPPING";
+    /// An instance of an app has ended or failed its health checks, and is restarted.
+    ServiceCrashed = "SERVICE_CRASHED" is App;
+    /// An instance of an app has moved to another worker.
+    ServiceMoved = "SERVICE_MOVED" is App;
+    /// An update of an app failed, and the app is being rolled back to the previous revision.
+    ServiceRolledBack = "SERVICE_ROLLED_BACK" is App;
 }
 
 impl EventKind {
@@ -150,6 +162,12 @@ impl EventKind {
     #[doc(hidden)]
     pub fn is_about_farm(self) -> bool {
         self.tags().contains(&EventTag::Farm)
+    }
+
+    /// Whether the event is about an app.
+    #[doc(hidden)]
+    pub fn is_about_app(self) -> bool {
+        self.tags().contains(&EventTag::App)
     }
 
     /// Whether the event reports a change of state, as opposed to an occurrence that may repeat while a state lasts.

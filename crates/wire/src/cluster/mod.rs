@@ -6,7 +6,6 @@ pub mod doctor;
 pub(crate) mod event;
 pub mod expiry;
 pub mod gossip;
-pub mod incident;
 pub(crate) mod nodes;
 pub mod shared;
 pub mod third_party;

@@ -46,7 +46,6 @@ pub fn encode(message: &Message, out: &mut Vec<u8>) {
             }
         }
         Body::Event(event) => write_request("EVENTS", event, id, out),
-        Body::Incident(incident) => write_request("EVENTS", incident, id, out),
         Body::Error(error) => response(&error.task, "ERROR", id, out).error(error).end(),
 
         Body::Usage(task) => request(task.as_str(), id, out).end(),

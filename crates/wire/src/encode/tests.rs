@@ -545,7 +545,9 @@ fn node_body() -> impl Strategy<Value = Body> {
             detail,
             job_id: None,
             loan_id: None,
-            facts: Box::default()
+            facts: Box::default(),
+            service: None,
+            worker_name: None
         }))),
         server_id().prop_map(|server_id| Body::Leave { server_id }),
         (any::<String>(), any::<String>(), any::<String>(), any::<bool>()).prop_map(|(task, code, detail, retry)| {

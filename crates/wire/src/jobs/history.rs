@@ -9,7 +9,6 @@ use crate::declaration::parts::string;
 use crate::declaration::schema::Schema;
 use crate::encode::push_text;
 use crate::facts::{Facts, InFacts, PageWithFacts};
-use crate::incident::IncidentKind;
 use crate::{Address, EventKind, JobStatus, LoanId, ServerId, ServiceName};
 
 /// The largest `LIMIT` of `HISTORY`.
@@ -131,13 +130,12 @@ impl HistoryQuery {
 }
 
 const STATES: &[(&str, &str)] = &{
-    let mut words = [("", ""); JobStatus::ALL.len() + EventKind::ALL.len() + IncidentKind::ALL.len()];
+    let mut words = [("", ""); JobStatus::ALL.len() + EventKind::ALL.len()];
     let mut at = 0;
     while at < words.len() {
         words[at] = match at.checked_sub(JobStatus::ALL.len()) {
             None => (JobStatus::ALL[at].as_str(), "The status of a job."),
-            Some(at) if at < EventKind::ALL.len() => (EventKind::ALL[at].as_str(), EventKind::ALL[at].about()),
-            Some(at) => (IncidentKind::ALL[at - EventKind::ALL.len()].as_str(), "An event about an app."),
+            Some(at) => (EventKind::ALL[at].as_str(), EventKind::ALL[at].about()),
         };
         at += 1;
     }
