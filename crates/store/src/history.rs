@@ -35,7 +35,7 @@ const GUEST: &str = "GUEST";
 /// service of an event (or the owner of a job), and the job.
 type HistoryLine<S> = (u64, i64, S, Option<S>, Option<S>, S, Option<S>, Option<(u64, S, S, u32, u64)>);
 
-/// The line of an event: the usual items, and its facts.
+/// The line of an event: the usual items, and its facts. Releases up to 0.7.0 stored only the former.
 type EventLine<S> = (HistoryLine<S>, S);
 
 /// Writes the history on its own thread. Dropping it writes what is queued, waiting at most half a second.
@@ -263,6 +263,7 @@ mod tests {
             r#"[7,1500,"NOK","id","w1","why",null,[1099511627777,"sleep","run",2,30]]"#,
             r#"[8,1500,"WORKER_LENT","id",null,"text","a-1",null]"#,
             r#"[9,1500,"SERVICE_CRASHED","id","w1","text","web",null]"#,
+            r#"[[10,1500,"WORKER_LENT","id",null,"text","a-1",null],"{\"OF\":\"\",\"BORROWER\":\"b\"}"]"#,
         ] {
             let line = format!("{:08x} {json}\n", crc32fast::hash(json.as_bytes()) ^ 9);
             let mut log = RingLog { seed: 9, capacity: 1, ..RingLog::default() };

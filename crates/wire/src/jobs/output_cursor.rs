@@ -1,4 +1,4 @@
-//! The extra keys of `RESULT` with which a client asks the master to retain the job output that it has not received
+//! The keys of `RESULT` with which a client asks the master to retain the job output that it has not received
 //! yet.
 
 use crate::declaration::codecs::IdString;
