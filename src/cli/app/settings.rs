@@ -106,8 +106,8 @@ impl AppSettingsArgs {
                  instead of an app, use `{PROGRAM} submit`"
             ));
         }
-        if let Some(copies) = self.copies.filter(|copies| *copies > MAX_INSTANCES) {
-            return Err(format!("{copies} instances are too many; expected 0 to {MAX_INSTANCES}"));
+        if let Some(count) = self.instances.filter(|count| *count > MAX_INSTANCES) {
+            return Err(format!("{count} instances are too many; expected 0 to {MAX_INSTANCES}"));
         }
         if let Some(slots) = self.slots.filter(|slots| *slots > MAX_SLOTS) {
             return Err(format!("slots is {slots}; expected 0 to {MAX_SLOTS}"));

@@ -143,11 +143,11 @@ fn check_cluster(options: &ClusterOptions, format: CheckReportFormat) -> CliResu
 }
 
 pub(crate) fn run(args: ClassCheckArgs) -> CliResult {
-    let ClassCheckArgs { role, generation, supervisor, discovery, timeout, wait, format, lang, verbose, .. } = args;
+    let ClassCheckArgs { role, generation, supervisor, discovery, timeout, within, format, lang, verbose, .. } = args;
     let seed = args.seed.unwrap_or_else(|| uuid::Uuid::new_v4().as_fields().0.into());
     if let Some(command) = args.start {
         let time_limit = args.time_limit;
-        let options = ClusterOptions { command, seed, timeout, start_limit: wait, time_limit, language: lang };
+        let options = ClusterOptions { command, seed, timeout, start_limit: within, time_limit, language: lang };
         return check_cluster(&options, format);
     }
     if args.print_manifest {
@@ -196,7 +196,7 @@ pub(crate) fn run(args: ClassCheckArgs) -> CliResult {
         discovery,
         seed,
         timeout,
-        wait,
+        wait: within,
         time_limit,
     };
     let mut run = CheckRun::start(options).map_err(|cause| lang.explain(&cause).join(" "))?;
