@@ -303,7 +303,7 @@ fn masters(parts: &[MasterAnswer<MasterListing>], absent_ones: bool) -> Vec<Memb
         match all.iter_mut().find(is_same) {
             // Only other masters report a master as drained, so take the reason from their entry even if there is a
             // fresher one.
-            Some(known) if is_drained => known.reason = std::mem::take(&mut member.reason),
+            Some(known) if entry.is_drained => known.reason = std::mem::take(&mut member.reason),
             Some(_) => {}
             None => all.push(member),
         }
