@@ -114,7 +114,7 @@ fn different_secrets_are_named() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_wrong_clock_an_old_version_and_a_peer_that_only_the_doctor_reaches_are_named() {
+fn a_wrong_clock_an_unknown_task_and_a_peer_that_only_the_doctor_reaches_are_named() {
     let site = SecuredDir::new();
     let port = free_port();
     let address = format!("127.0.0.1:{port}");

@@ -188,7 +188,7 @@ pub(crate) fn remote_loopback() -> DoctorFinding {
 
 pub(crate) fn unanswered(error: &AskError) -> DoctorFinding {
     if error.is_code(&ErrorCode::UnknownTask) {
-        warning("not checked: the node's version is too old", "upgrade that node")
+        warning("not checked: the node does not know DOCTOR", "upgrade it, unless it is a third-party program")
     } else if error.is_denied() {
         problem(
             error,

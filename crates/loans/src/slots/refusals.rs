@@ -1,7 +1,5 @@
 //! The messages in which a lender explains why it offers no slot, and the borrower's lookup of the one that applies to
 //! a job.
-//!
-//! Borrowers running earlier releases match on these strings, so they must not change.
 
 use mutirao_wire::Needs;
 use mutirao_wire::cause::Cause;

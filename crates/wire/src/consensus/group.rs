@@ -24,8 +24,8 @@ use std::time::Duration;
 
 use crate::declaration::codecs::{
     AppendEntries, BoundedString, CheckedVoterSets, END_RESERVE, Hex, IdString, InRange, InRangeOr, LEARNERS_RESERVE,
-    LeaderFields, LedgerVersion, MemberList, NewValue, REASON_RESERVE, RaftIdList, RaftNumber, ReadOnly, RejectHint,
-    ShownEntries, SnapshotChunk, SnapshotOffset, StateId, UpTo, VoteKind, ms,
+    LeaderFields, MemberList, NewValue, REASON_RESERVE, RaftIdList, RaftNumber, ReadOnly, RejectHint, ShownEntries,
+    SnapshotChunk, SnapshotOffset, StateId, UpTo, VoteKind, ms,
 };
 use crate::declaration::declare::{
     Codec, Flat, MessageText, MoreFlag, NodeName, OrDefault, PagedList, PlainCodec, Sparse, declare, headed,

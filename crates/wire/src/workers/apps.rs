@@ -7,7 +7,7 @@ use crate::cause::Cause;
 use crate::declaration::codecs::{AtMost, InRange, UpTo};
 use crate::declaration::declare::{FieldValue, Flat, MessageText, MoreFlag, PagedList, Sparse, declare, words};
 use crate::needs::{MAX_MEMORY, NestedNeeds, WorkerResources};
-use crate::{Address, AppName, InvalidInput, Json, MAX_SLOTS, Needs, ServerId, destructure};
+use crate::{Address, AppName, InvalidInput, Json, MAX_SLOTS, Needs, ServerId};
 
 /// The maximum number of apps of a group.
 pub const MAX_APPS: usize = 100;

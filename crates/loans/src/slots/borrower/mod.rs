@@ -142,7 +142,7 @@ struct LenderSession {
     pythons: SortedMap<ServerId, String>,
     has_whole_workers: bool,
     refusal: Option<String>,
-    /// The structured form of `refusal`. Lenders of earlier releases do not send it.
+    /// The structured form of `refusal`.
     refusals: Vec<SlotRefusal>,
 }
 
