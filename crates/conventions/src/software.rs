@@ -7,9 +7,6 @@ use mutirao_wire::setup::PYTHON_PREFIX;
 use mutirao_wire::software::is_platform;
 use mutirao_wire::{Json, Needs, shell};
 
-/// The mismatch message for a worker or master whose release lacks a required feature.
-pub const TOO_OLD: &str = "an outdated release of mutirao";
-
 /// What to do if no worker can show a job its project at the project's own path.
 pub const OWN_PATH_REMEDY: &str = "use relative paths or $JOB_PROJECT, or a Linux worker that allows user namespaces \
     (`mutirao doctor` says how)";
