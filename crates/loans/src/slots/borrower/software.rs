@@ -20,7 +20,7 @@ pub struct OfferedPython<'a> {
 impl SlotLoans {
     /// The Python versions of the workers that lenders have offered on their current links.
     pub fn offered_pythons(&self) -> impl Iterator<Item = OfferedPython<'_>> {
-        self.borrowing.lenders.values().flat_map(move |LenderState { session, .. }| {
+        self.borrowing.lenders.values().flat_map(move |LenderState { partner, session, .. }| {
             let is_same_lab = self.is_same_lab(partner);
             let is_neighbour = partner.grant.is_some();
             let pythons = session.iter().flat_map(|session| session.pythons.iter());
@@ -36,7 +36,7 @@ impl SlotLoans {
 
     /// Returns an explanation for each lender that lacks the software for the jobs of a ready queue.
     pub fn software_mismatches(&self, ready_queue: &ReadyQueueInfo) -> Vec<String> {
-        let why = |LenderState { partner, session, .. }: &LenderState| {
+        let why = |LenderState { session, .. }: &LenderState| {
             let session = session.as_ref()?;
             let refusal = session.refusals.iter().find(|refusal| refusal.needs == ready_queue.needs)?;
             Some(format!("has {}", refusal.has.as_ref()?))
