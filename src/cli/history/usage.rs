@@ -9,7 +9,6 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use mutirao_batch::table::{csv_row, escape_formula};
 use mutirao_cli_support::{CliResult, CommandError};
-use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{all_pages, question};
 use mutirao_sorted::{SliceOrder, SortedMap};
