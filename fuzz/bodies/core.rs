@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mutirao_core::{Core, Input, Startup};
-use mutirao_state_machine::{Command, Config, Identity, LinkId, LoadSample, LogTicket, Output};
+use mutirao_state_machine::{Command, Config, GroupWriteSeq, Identity, LinkId, LoadSample, Output};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, GroupPresence, Heartbeat, HeartbeatAnswer, LoadReport, Message, NodesQuery, Permille,
@@ -155,7 +155,7 @@ fn play(bytes: &[u8]) -> Vec<Output> {
                 let refusal = (program.byte() > 127).then(|| Box::new(refusal));
                 Input::Ignored {
                     link: program.link(&opened),
-                    turn: None,
+                    seq: None,
                     why: "it is odd",
                     line: "?".to_owned(),
                     refusal,
@@ -175,9 +175,9 @@ fn play(bytes: &[u8]) -> Vec<Output> {
                 (None, 0) => Input::GroupTrouble { reason: Some("no room".to_owned()) },
                 (None, 1) => Input::GroupTrouble { reason: None },
                 // A repeated confirmation of an old write.
-                (None, old) => Input::GroupWritten { through: LogTicket(u64::from(old % 2)) },
+                (None, old) => Input::GroupWritten { through: GroupWriteSeq(u64::from(old % 2)) },
             },
-            11 => Input::Written { through: mutirao_state_machine::Ticket(program.number()) },
+            11 => Input::Written { through: mutirao_state_machine::WriteSeq(program.number()) },
             12 if program.byte() == 255 => Input::Command(Command::Stop),
             13 | 14 => {
                 let id = program.byte();
@@ -208,7 +208,7 @@ fn play(bytes: &[u8]) -> Vec<Output> {
             while let Some(output) = node.poll_output() {
                 match &output {
                     Output::Open { link, .. } => connecting.push_back(*link),
-                    Output::WriteGroup { ticket, .. } => unwritten.push_back(*ticket),
+                    Output::WriteGroup { seq, .. } => unwritten.push_back(*seq),
                     Output::Send { link, message } => proofs.on_node_message(*link, &message.body),
                     Output::Close { link } => {
                         proofs.closed(*link);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, CloseReason, Decoded, Dialect, GroupPresence, HeartbeatAnswer, LoadReport, LoanAnswer, MAX_LINE_BYTES,
-    Message, Prepared, Presence, ReleaseAnswer, Role, ServerId, Session, StatusAck, Turn, WorkerAlive,
+    Message, Prepared, Presence, ReleaseAnswer, RequestSeq, Role, ServerId, Session, StatusAck, WorkerAlive,
 };
 
 /// Runs one case. Panics if an invariant is violated.
@@ -38,7 +38,7 @@ struct Transcript {
 struct FuzzedLink {
     session: Session,
     /// The request sequence numbers of submitted jobs, which are answered last.
-    jobs: Vec<Turn>,
+    jobs: Vec<RequestSeq>,
     prepared: Prepared,
     me: Presence,
     now: Time,
@@ -133,7 +133,7 @@ impl FuzzedLink {
             self.act(decoded);
         }
         if self.transcript.closed.is_none() {
-            self.jobs.drain(..).for_each(|turn| self.session.answer(turn, None, &mut self.transcript.out));
+            self.jobs.drain(..).for_each(|seq| self.session.answer(seq, None, &mut self.transcript.out));
             assert_eq!(self.session.heap_bytes(), 0);
         }
         self.transcript.heartbeats += self.session.take_heartbeats();
@@ -180,9 +180,9 @@ impl FuzzedLink {
                     _ => None,
                 };
                 if let Body::Submit(_) = &message.body
-                    && let Some(turn) = self.session.take_turn(&message)
+                    && let Some(seq) = self.session.number_request(&message)
                 {
-                    self.jobs.push(turn);
+                    self.jobs.push(seq);
                 } else {
                     self.answer(&message, answer);
                 }
@@ -193,8 +193,8 @@ impl FuzzedLink {
 
     fn answer(&mut self, asked: &Message, body: Option<Body>) {
         let answer = body.map(|body| Message { id: asked.id.clone(), body });
-        match (self.session.take_turn(asked), &answer) {
-            (Some(turn), answer) => self.session.answer(turn, answer.as_ref(), &mut self.transcript.out),
+        match (self.session.number_request(asked), &answer) {
+            (Some(seq), answer) => self.session.answer(seq, answer.as_ref(), &mut self.transcript.out),
             (None, Some(answer)) => self.session.send(answer, &mut self.transcript.out),
             (None, None) => {}
         }

@@ -16,7 +16,7 @@ use mutirao_files::scan::CREDENTIALS_IN_USE;
 use mutirao_store::SealKey;
 use mutirao_transport::expiry;
 use mutirao_transport::{CertificateFiles, Certificates, TokenFile};
-use mutirao_wire::{Address, Token, literal};
+use mutirao_wire::{Address, Token};
 
 use crate::cli::node::options::complete;
 use crate::cli::{lab, node_args, path};
@@ -179,7 +179,7 @@ impl CredentialArgs {
 }
 
 fn admin_login(secret: Secret) -> TokenSource {
-    let request = literal!(TokenRequest { ttl: SHORT_TTL, ..TokenRequest::new(TokenRole::Admin) });
+    let request = TokenRequest { ttl: SHORT_TTL, ..TokenRequest::new(TokenRole::Admin) };
     TokenSource::Renewed(Arc::new(move || secret.issue(&request).expect("the request is valid")))
 }
 

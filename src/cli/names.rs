@@ -12,7 +12,7 @@ use mutirao_client::failover::ask_about;
 use mutirao_client::gather::{Gathered, records};
 use mutirao_client::waiting::status_query;
 use mutirao_os::PROGRAM;
-use mutirao_wire::{BatchName, ErrorCode, JOBS_PAGE, JobId, JobRef, JobStatus, RecordsQuery, literal, status_words};
+use mutirao_wire::{BatchName, ErrorCode, JOBS_PAGE, JobId, JobRef, JobStatus, RecordsQuery, status_words};
 
 use super::exit;
 use super::node_args::ToArgs;
@@ -108,7 +108,7 @@ pub(super) fn resolve(to: &ToArgs, name: &str, noun: Noun, access: Access) -> Cl
 pub(super) fn latest(connection: &mut Connection, noun: Noun, access: Access) -> CliResult<Work> {
     let owner = current_user(connection);
     let newest = Some(JOBS_PAGE as u32);
-    let query = literal!(RecordsQuery { owner: owner.clone(), newest, ..RecordsQuery::default() });
+    let query = RecordsQuery { owner: owner.clone(), newest, ..RecordsQuery::default() };
     let Gathered { found, unreachable } = records(connection, &query, false)?;
     let jobs = found.into_iter().flat_map(|master| master.answer);
     let jobs = jobs.filter(|job| job.options.owner == owner && (noun == Noun::Job || job.options.batch.is_some()));

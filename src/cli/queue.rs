@@ -14,7 +14,7 @@ use mutirao_client::question::{WithLines, all_pages};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{
-    Body, JobStatus, NamesQuery, QueueView, QueuesAnswer, RecordsQuery, SHARE_PREFIX, ServiceName, Share, literal,
+    Body, JobStatus, NamesQuery, QueueView, QueuesAnswer, RecordsQuery, SHARE_PREFIX, ServiceName, Share,
 };
 use serde_json::json;
 
@@ -136,8 +136,7 @@ fn summed(to: &ToArgs, parts: &[MasterAnswer<WithLines<Vec<QueueView>>>]) -> Res
     // Recount the delayed jobs without standby replicas, which other masters also report as DELAYED.
     for queue in all.values_mut().filter(|queue| parts.len() > 1 && queue.counts.delayed > 0) {
         let name = Some(queue.name.clone());
-        let delayed =
-            literal!(RecordsQuery { queue: name, status: Some(JobStatus::Delayed), ..RecordsQuery::default() });
+        let delayed = RecordsQuery { queue: name, status: Some(JobStatus::Delayed), ..RecordsQuery::default() };
         let jobs = matching(&to.join()?, &delayed)?.found;
         queue.counts.delayed = jobs.iter().filter(|(_, job)| !is_standby(&job.codes)).count() as u64;
     }

@@ -45,7 +45,6 @@ impl FromStr for TokenRole {
 
 /// The parameters of a new token.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct TokenRequest {
     /// The role.
     pub role: TokenRole,

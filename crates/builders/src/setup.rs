@@ -114,7 +114,6 @@ pub enum StatePlace {
 
 /// The complete settings of a node, including those for which the [`Master`](crate::Master) and
 /// [`Worker`](crate::Worker) builders have no method.
-#[non_exhaustive]
 pub struct Setup {
     /// The settings of the node itself. Port 0 of `bind` selects any free port.
     pub config: Config,

@@ -228,7 +228,7 @@ pub fn job_line(job: &JobView, is_terminal: bool) -> String {
 pub(crate) fn is_idempotent(body: &Body) -> bool {
     match body {
         Body::Submit(submission) => submission.submit.key.is_some(),
-        Body::FleetChange(change) => change.is_dry_run(),
+        Body::AppChange(change) => change.is_dry_run(),
         // A second one would stop the job's next attempt.
         Body::Requeue(_) => false,
         Body::Call(_) | Body::Broadcast(_) | Body::Kick(_) | Body::Retry(_) | Body::Publish(_) | Body::Query { .. } => {
@@ -236,7 +236,7 @@ pub(crate) fn is_idempotent(body: &Body) -> bool {
         }
         Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::BatchChange(_) | Body::Read(_) | Body::Why(_) => true,
         Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Batch(_) | Body::Timeline(_) => true,
-        Body::History(_) | Body::FleetLogs(_) | Body::InnerCall(_) | Body::Course(_) => true,
+        Body::History(_) | Body::AppLogs(_) | Body::InnerCall(_) | Body::Course(_) => true,
         cluster_request!() | node_message!() | job_listing!() | plain_answer!() => true,
     }
 }

@@ -14,7 +14,7 @@ use mutirao_wire::{
     Address, AuthAnswer, BatchesAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, FailingAnswer,
     HelloAnswer, HistoryAnswer, JobAnswer, JobId, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer,
     MembersAnswer, MembersDone, NodesAnswer, QueuesAnswer, RecordsAnswer, RecordsQuery, ServerId, ServiceName,
-    SettingsAnswer, WhyAnswer, WorkerView, WorkersAnswer, literal,
+    SettingsAnswer, WhyAnswer, WorkerView, WorkersAnswer,
 };
 
 use super::ask::{AskError, NodeReply, RequestChannel, ask, unexpected};
@@ -38,7 +38,7 @@ macro_rules! answers {
 answers! {
  GuestsAnswer: GuestsAnswer, AccountingAnswer: AccountingAnswer,
     BatchAnswer: BatchAnswer, DiskAnswer: DiskAnswer, FailingAnswer: FailingAnswer, MembersAnswer: MembersAnswer,
-    DoctorAnswer: DoctorAnswer, AppsAnswer: FleetAnswer, AppChanged: FleetChanged, AppLines: FleetLines,
+    DoctorAnswer: DoctorAnswer, AppsAnswer: AppsAnswer, AppChanged: AppChanged, AppLines: AppLines,
     Published: PublishAnswer, Entry: ReadAnswer, KeyPage: KeysAnswer,
     CallAnswer: CallAnswer, ElectAnswer: ElectAnswer, JobAnswer: JobAnswer, JobsAnswer: JobsAnswer, Lease: LeaseAnswer,
     LeasesAnswer: LeasesAnswer, LoadAnswer: LoadAnswer, LoansAnswer: LoansAnswer, MembersDone: MembersDone, NodesAnswer: NodesAnswer,
@@ -183,7 +183,7 @@ pub fn each_page_of_records<E: From<AskError>>(
     query: &RecordsQuery,
     on_page: impl FnMut(&mut dyn RequestChannel, String, RecordsAnswer) -> Result<(), E>,
 ) -> Result<(), E> {
-    let page = |after| Body::Records(Box::new(literal!(RecordsQuery { after, ..query.clone() })));
+    let page = |after| Body::Records(Box::new(RecordsQuery { after, ..query.clone() }));
     each_page(channel, Duration::ZERO, page, on_page)
 }
 

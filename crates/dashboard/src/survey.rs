@@ -17,7 +17,7 @@ use mutirao_wire::guests::{GuestsAnswer, GuestsQuery};
 use mutirao_wire::shared::{KeyPage, Keys, RUN_PREFIX, Read, SCHEDULE_PREFIX, TAG_PREFIX, Version};
 use mutirao_wire::{
     BatchView, Body, DRAIN_PREFIX, ElectAnswer, FailingQuery, FailingWorker, JobRecord, JobStatus, NamesQuery,
-    QueueView, RecordsQuery, ServiceName, StatsAnswer, literal,
+    QueueView, RecordsQuery, ServiceName, StatsAnswer,
 };
 use serde_json::Value;
 
@@ -118,7 +118,7 @@ impl MasterSurvey {
     fn record_answer(&mut self, request: Body, answer: Body) {
         let found = &mut self.partial;
         let after = |name: &ServiceName| Box::new(NamesQuery { name: None, after: Some(name.clone()) });
-        let apps = |after| Body::Fleet(Box::new(literal!(AppsQuery { name: None, after })));
+        let apps = |after| Body::Apps(Box::new(AppsQuery { name: None, after }));
         match (request, answer) {
             (_, Body::BatchesAnswer(page)) => {
                 let last = append(&mut found.batches, page.batches, page.more);
@@ -143,7 +143,7 @@ impl MasterSurvey {
                 }
                 found.group = Some(*group);
             }
-            (_, Body::FleetAnswer(page)) => {
+            (_, Body::AppsAnswer(page)) => {
                 let last = append(found.apps.get_or_insert_default(), page.services, page.more);
                 self.requests.extend(last.map(|last| apps(Some(last.name.clone()))));
             }
@@ -191,7 +191,7 @@ fn probes(mut stats: StatsAnswer) -> impl Iterator<Item = Body> {
     stats.services.order_by_key(|service| service.running);
     stats.services.into_iter().filter_map(|service| ServiceName::new(service.name)).take(MAX_PROBED).map(|name| {
         let status = Some(JobStatus::Queued);
-        Body::Records(Box::new(literal!(RecordsQuery { status, service: Some(name), ..RecordsQuery::default() })))
+        Body::Records(Box::new(RecordsQuery { status, service: Some(name), ..RecordsQuery::default() }))
     })
 }
 

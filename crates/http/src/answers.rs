@@ -101,7 +101,7 @@ fn next_page(body: &Body) -> Option<(&'static str, String)> {
         Body::JobsAnswer(_) | Body::RecordsAnswer(_) | Body::BatchAnswer(_) => ("JOBS", "JOB_ID", "after"),
         Body::BatchesAnswer(_) => ("BATCHES", "NAME", "after"),
         Body::QueuesAnswer(_) => ("QUEUES", "NAME", "after"),
-        Body::FleetAnswer(_) => ("SERVICES", "NAME", "after"),
+        Body::AppsAnswer(_) => ("SERVICES", "NAME", "after"),
         Body::WorkersAnswer(_) => ("WORKERS", "WORKER_UUID", "after"),
         Body::LeasesAnswer(_) => ("LEASES", "NAME", "after"),
         Body::LoansAnswer(_) => ("LOANS", "LOAN_ID", "after"),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use mutirao_auth::{Secret, TokenRequest, TokenRole, fingerprint, unauthorized};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::{ErrorAnswer, ErrorCode, literal};
+use mutirao_wire::{ErrorAnswer, ErrorCode};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
@@ -272,7 +272,7 @@ pub(crate) fn issue_tokens(
     let claims = |role, methods: &[&str]| {
         let subject = Some(member.machine_user.as_ref().unwrap_or(&member.name).clone());
         let methods = methods.iter().map(ToString::to_string).collect();
-        let request = literal!(TokenRequest { subject, methods, ttl: TOKEN_TTL, ..TokenRequest::new(role) });
+        let request = TokenRequest { subject, methods, ttl: TOKEN_TTL, ..TokenRequest::new(role) };
         request.claims(now - now % DAY).map(|mut claims| {
             claims.id = id.to_owned();
             claims.machine_user.clone_from(&member.machine_user);

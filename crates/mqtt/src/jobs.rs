@@ -16,7 +16,7 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire as wire;
 use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, MAX_ID_BYTES, MAX_LINE_BYTES, MAX_WAIT, QueueName,
-    RecordsAnswer, RecordsQuery, ResultQuery, Submission, Submit, Undecoded, Watch, literal,
+    RecordsAnswer, RecordsQuery, ResultQuery, Submission, Submit, Undecoded, Watch,
 };
 use serde_json::value::{RawValue, to_raw_value};
 use uuid::Uuid;
@@ -250,7 +250,7 @@ impl MqttJobs {
         }
         Ok(Submission {
             submit: Submit { key: Some(key), wait: None, output: Watch::No, follow: false, ..submit },
-            options: literal!(JobOptions { queue: QueueName::new(QUEUE), ..options }),
+            options: JobOptions { queue: QueueName::new(QUEUE), ..options },
         })
     }
 
@@ -357,7 +357,7 @@ impl MqttJobs {
 }
 
 fn search(node: &InProcessLink, after: Option<JobId>) {
-    let query = literal!(RecordsQuery { queue: QueueName::new(QUEUE), after, ..RecordsQuery::default() });
+    let query = RecordsQuery { queue: QueueName::new(QUEUE), after, ..RecordsQuery::default() };
     node.send(request(SEARCH_REQUEST_ID, Body::Records(Box::new(query))));
 }
 

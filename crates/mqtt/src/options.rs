@@ -9,7 +9,7 @@ use std::time::Duration;
 use mutirao_auth::{Rights, TokenRequest, TokenRole};
 use mutirao_cli_support::options::{OptionError, check, list, read_password};
 use mutirao_transport::Certificates;
-use mutirao_wire::{Address, literal};
+use mutirao_wire::Address;
 use percent_encoding::percent_decode_str;
 
 /// The environment variable for the password, used without `--mqtt-password-file`. There is no option for it, because
@@ -85,8 +85,7 @@ impl MqttOptions {
             return first.map_or(Ok(None), |(name, _)| Err(OptionError(format!("--mqtt-{name} needs --mqtt"))));
         };
         let methods = list("--mqtt-method", raw.method.clone(), |word| Some(word.to_owned()), "")?;
-        let claims =
-            (methods != ["none"]).then(|| literal!(TokenRequest { methods, ..TokenRequest::new(TokenRole::Client) }));
+        let claims = (methods != ["none"]).then(|| TokenRequest { methods, ..TokenRequest::new(TokenRole::Client) });
         let claims = claims.map(|it| it.claims(0)).transpose();
         let claims = claims.map_err(|error| OptionError(format!("--mqtt-method: {error}")))?;
         Ok(Some(MqttOptions {

@@ -12,7 +12,6 @@ use mutirao_wire::Token;
 /// The access control settings of a node. By default, everybody who reaches its port may use it, except that a node on
 /// loopback keeps commands, apps and files to its own account.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Security {
     /// The cluster secret. Other nodes must prove that they know it, and clients need a token signed with it.
     pub secret: Option<Secret>,

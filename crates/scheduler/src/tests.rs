@@ -90,7 +90,7 @@ impl Bench {
 
     /// Delivers a line without scheduling anything.
     fn deliver(&mut self, link: LinkId, line: &Value) {
-        let reply = Reply { link, id: None, turn: None };
+        let reply = Reply { link, id: None, seq: None };
         let now = self.now;
         match decode(line.to_string().as_bytes()).unwrap().body {
             Body::WorkerAlive(alive) => self.farm.on_alive(reply, [127, 0, 0, 1].into(), *alive, None, now),

@@ -275,7 +275,7 @@ impl Oracle for AppsOracle {
     fn check_step(&mut self, host: HostId, observations: &[NodeObservation], world: &WorldView<'_>) -> InvariantResult {
         let machine = &world.machines[host];
         if observations.iter().any(
-            |it| matches!(it, NodeObservation::Received { body: Body::FleetOrders(orders), .. } if !orders.next.is_zero()),
+            |it| matches!(it, NodeObservation::Received { body: Body::AppOrders(orders), .. } if !orders.next.is_zero()),
         ) {
             let served = self.served.entry(host).or_insert((world.now, world.now));
             *served = (if world.now > served.1 + lease_duration(world.plan) / 4 { world.now } else { served.0 }, world.now);

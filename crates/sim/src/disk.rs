@@ -14,7 +14,7 @@ use std::time::Duration;
 use mutirao_core::Input;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{
-    GroupWrite, JobNumber, JobSpec, JobWrite, LogTicket, StoredGroup, StoredJob, StoredState, Ticket,
+    GroupWrite, GroupWriteSeq, JobNumber, JobSpec, JobWrite, StoredGroup, StoredJob, StoredState, WriteSeq,
 };
 use mutirao_wire::shared::Entry;
 use mutirao_wire::time::Time;
@@ -28,8 +28,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A write to one of the logs.
 #[derive(Clone, Debug)]
 pub(super) enum DiskWrite {
-    Job(Ticket, JobWrite),
-    Group(LogTicket, GroupWrite),
+    Job(WriteSeq, JobWrite),
+    Group(GroupWriteSeq, GroupWrite),
     /// Shared value entries, each with the wall-clock time of its write.
     Values(Vec<(Duration, Entry)>),
 }
@@ -264,7 +264,7 @@ impl SimDisk {
     fn store(&mut self, write: DiskWrite, now: Time) -> Result<(), String> {
         match write {
             DiskWrite::Job(_, write) => self.store_job(write, now),
-            DiskWrite::Group(ticket, write) => self.store_group(ticket, write),
+            DiskWrite::Group(seq, write) => self.store_group(seq, write),
             DiskWrite::Values(entries) => {
                 self.stored.values.extend(entries);
                 Ok(())
@@ -274,17 +274,17 @@ impl SimDisk {
 
     /// Applies a write to the stored consensus state. Fails if the write is inconsistent with that state, or if a log
     /// entry does not survive a round trip through its text form.
-    fn store_group(&mut self, ticket: LogTicket, write: GroupWrite) -> Result<(), String> {
+    fn store_group(&mut self, seq: GroupWriteSeq, write: GroupWrite) -> Result<(), String> {
         let text = format!("{write:?}");
         if let GroupWrite::Append(entries) = &write
             && let Some(entry) = entries.iter().find(|entry| !round_trips(entry))
         {
-            return Err(format!("write {}: reading it back gives another entry than {entry:?}", ticket.0));
+            return Err(format!("write {}: reading it back gives another entry than {entry:?}", seq.0));
         }
         self.stored
             .group
             .apply(write)
-            .map_err(|why| format!("write {} does not fit what is stored: {why}: {text}", ticket.0))
+            .map_err(|why| format!("write {} does not fit what is stored: {why}: {text}", seq.0))
     }
 
     /// Applies a write to the stored jobs, and checks these invariants: job numbers increase, states belong to stored

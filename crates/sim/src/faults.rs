@@ -51,7 +51,7 @@ impl World {
             return Ok(());
         }
         if let FaultPlan::OneAtATime { repair } = context.plan.faults {
-            return if context.plan.kind == Kind::Fleet {
+            return if context.plan.kind == Kind::Apps {
                 self.inject_master_fault(repair)
             } else {
                 self.inject_single_fault(repair)

@@ -304,9 +304,9 @@ impl NativeHost {
                 // effect.
                 Some(Decoded::Ignored { why, line, refusal }) => {
                     let entry = self.links.get_mut(&link);
-                    let turn =
-                        entry.zip(refusal.as_deref()).and_then(|(entry, refusal)| entry.session.take_turn(refusal));
-                    self.handle_input(Input::Ignored { link, turn, why, line, refusal }, context);
+                    let seq =
+                        entry.zip(refusal.as_deref()).and_then(|(entry, refusal)| entry.session.number_request(refusal));
+                    self.handle_input(Input::Ignored { link, seq, why, line, refusal }, context);
                 }
                 Some(Decoded::Close(_)) => self.disconnect(link, "closed by the edge", context),
             }
@@ -330,9 +330,9 @@ impl NativeHost {
             }
         }
         self.observations.push(NodeObservation::Received { link, from, body: message.body.clone() });
-        let turn = self.links.get_mut(&link).and_then(|entry| entry.session.take_turn(&message));
-        let input = match turn {
-            Some(turn) => Input::Request { link, turn, message },
+        let seq = self.links.get_mut(&link).and_then(|entry| entry.session.number_request(&message));
+        let input = match seq {
+            Some(seq) => Input::Request { link, seq, message },
             None => Input::Message { link, message },
         };
         self.handle_input(input, context);
@@ -369,12 +369,12 @@ impl NativeHost {
             Output::Send { link, message } => {
                 self.write_to(link, Some(&message), context, |session, out| session.send(&message, out));
             }
-            Output::Answer { link, turn, message } => {
+            Output::Answer { link, seq, message } => {
                 let message = message.as_ref();
-                self.write_to(link, message, context, |session, out| session.answer(turn, message, out));
+                self.write_to(link, message, context, |session, out| session.answer(seq, message, out));
             }
-            Output::Postpone { link, turn } => {
-                self.write_to(link, None, context, |session, out| session.postpone(turn, out));
+            Output::Postpone { link, seq } => {
+                self.write_to(link, None, context, |session, out| session.postpone(seq, out));
             }
             Output::Close { link } => {
                 let open = self.remove_link(link).map(|entry| entry.conn);

@@ -49,7 +49,7 @@ impl Planted {
         match self {
             Planted::LongCuts => Kind::Cuts,
             Planted::CopiesUnstored => Kind::Copies,
-            Planted::LateGuards => Kind::Fleet,
+            Planted::LateGuards => Kind::Apps,
             Planted::LocalReads | Planted::LateHolders => Kind::Group,
             OldBoots | GroupDiskLies | EndsLostOnTheWay | Storms | ReturnsLost | OneIsNotHeard => Kind::Loans,
             _ => Kind::Farm,

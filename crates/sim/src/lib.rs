@@ -100,13 +100,13 @@ pub enum Kind {
     /// Masters replicate each other's jobs and lose their disks. Checks that no job is lost or repeated.
     Copies,
     /// Masters keep an app running on workers. Checks that missing instances are replaced in time and never duplicated.
-    Fleet,
+    Apps,
 }
 
 impl Kind {
     /// All kinds, in the order of this enum.
     pub const ALL: [Kind; 7] =
-        [Kind::Registry, Kind::Farm, Kind::Cuts, Kind::Group, Kind::Loans, Kind::Copies, Kind::Fleet];
+        [Kind::Registry, Kind::Farm, Kind::Cuts, Kind::Group, Kind::Loans, Kind::Copies, Kind::Apps];
 
     /// The name of this kind on the command line.
     pub const fn as_str(self) -> &'static str {
@@ -117,7 +117,7 @@ impl Kind {
             Kind::Group => "group",
             Kind::Loans => "loans",
             Kind::Copies => "copies",
-            Kind::Fleet => "fleet",
+            Kind::Apps => "fleet",
         }
     }
 }

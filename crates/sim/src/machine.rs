@@ -181,7 +181,7 @@ impl SimMachine {
             SimProgram::JobClient { home } => {
                 Box::new(ClientActor::new(host, JobClient::new(host, home, context), context.now))
             }
-            SimProgram::GroupClient if context.plan.kind == super::Kind::Fleet => {
+            SimProgram::GroupClient if context.plan.kind == super::Kind::Apps => {
                 Box::new(ClientActor::new(host, crate::apps::AppClient::default(), context.now))
             }
             SimProgram::GroupClient => Box::new(ClientActor::new(host, GroupClient::new(host), context.now)),
@@ -269,7 +269,7 @@ impl SimMachine {
             startup.guests = Some(std::mem::take(guests));
         }
         // Running commands requires an authenticated cluster, so treat these nodes as if they shared a secret.
-        if plan.kind == super::Kind::Fleet || plan.slots.services.values().any(|it| it.contains(&"shell")) {
+        if plan.kind == super::Kind::Apps || plan.slots.services.values().any(|it| it.contains(&"shell")) {
             startup.is_protected = true;
         }
         if let Some(agreement) = agreement {
@@ -279,7 +279,7 @@ impl SimMachine {
             startup.may_be_exercise = true;
             startup.snapshot_every = Some(agreement.snapshot_every);
         }
-        if plan.kind == super::Kind::Fleet {
+        if plan.kind == super::Kind::Apps {
             let number = |incarnation: u64| (host as u64) << 32 | incarnation;
             // A third of the workers have no state directory, so they do not remember earlier incarnations.
             let follows = (self.incarnation.saturating_sub(4)..self.incarnation)
@@ -307,7 +307,7 @@ fn offers(host: HostId, plan: &Plan) -> Input {
     };
     let services = match plan.slots.services.get(&host) {
         Some(services) => services.clone(),
-        None if plan.kind == super::Kind::Fleet => vec!["shell"],
+        None if plan.kind == super::Kind::Apps => vec!["shell"],
         None => vec!["query", if plan.is_course { SUM_RANGE } else { "work" }],
     };
     let mark = plan.slots.lendable.contains(&host).then(|| offer("system", &[FEATURES_METHOD]));

@@ -138,7 +138,7 @@ impl Oracles {
         if plan.kind == Kind::Copies {
             others.push(Box::new(super::replication::ReplicationOracle::default()));
         }
-        if plan.kind == Kind::Fleet {
+        if plan.kind == Kind::Apps {
             others.push(Box::new(crate::apps::AppsOracle::default()));
         }
         if let Some(loans) = plan.loans.as_ref().filter(|_| plan.kind == Kind::Loans) {

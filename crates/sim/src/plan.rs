@@ -193,7 +193,7 @@ impl Plan {
             Kind::Cuts => jobs::cuts(seed, injected),
             Kind::Group => agreement::plan(seed),
             Kind::Copies => super::replication::plan(seed),
-            Kind::Fleet => crate::apps::plan(seed),
+            Kind::Apps => crate::apps::plan(seed),
             Kind::Loans => loans::plan(seed, injected),
         };
         // A world with a deliberate fault runs only its main scenario, so that this scenario's invariant is violated
@@ -211,7 +211,7 @@ impl Plan {
             plan.programs.push(SimProgram::ValueClient);
             // Leave drains out of app worlds: a drain moves app instances to other workers, which the app invariants do
             // not allow for. In a world with GPUs, it would look like a preemption.
-            let may_drain = !matches!(kind, Kind::Registry | Kind::Fleet) && plan.gpus.is_none();
+            let may_drain = !matches!(kind, Kind::Registry | Kind::Apps) && plan.gpus.is_none();
             if may_drain && SimRng::new(seed ^ 0xd7a1).chance(50) {
                 plan.programs.push(SimProgram::DrainClient);
             }

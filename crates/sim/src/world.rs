@@ -274,8 +274,8 @@ impl World {
             Output::Write { write, .. } if context.plan.jobs.count == 0 => {
                 Err(format!("master {host} has no jobs, but requests {write:?}"))
             }
-            Output::Write { ticket, write } => self.write(host, DiskWrite::Job(ticket, *write)),
-            Output::WriteGroup { ticket, write } => self.write(host, DiskWrite::Group(ticket, write)),
+            Output::Write { seq, write } => self.write(host, DiskWrite::Job(seq, *write)),
+            Output::WriteGroup { seq, write } => self.write(host, DiskWrite::Group(seq, write)),
             Output::Start(run) => self.start_run(host, &run),
             Output::StopRun { run } => {
                 if let Some(attempt) = machine.executor.attempt(run) {

@@ -64,7 +64,7 @@ fn a_copy_that_is_confirmed_too_early_is_noticed() {
 /// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 fn missing_instances_are_replaced_in_time_and_none_is_doubled() {
-    let Some(stats) = simulate(Kind::Fleet) else { return };
+    let Some(stats) = simulate(Kind::Apps) else { return };
     assert!(stats.crashes > stats.runs && stats.cuts > 0 && stats.jobs > 5 * stats.runs, "{stats:?}");
 }
 

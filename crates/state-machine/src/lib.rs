@@ -38,8 +38,8 @@ pub use contract::{Effect, Outbox, StateMachine, Timer};
 use mutirao_wire::{Attempt, Json, Permille, ServerId, ServiceName, Watch, WorkerView};
 pub use output::{FilePush, Output};
 pub use record::{
-    GroupWrite, JobEnd, JobNumber, JobSpec, JobWrite, LogTicket, Membership, RestoreHistory, StoredGroup, StoredJob,
-    StoredState,
+    GroupWrite, GroupWriteSeq, JobEnd, JobNumber, JobSpec, JobWrite, Membership, RestoreHistory, StoredGroup,
+    StoredJob, StoredState,
 };
 pub use worker_timing::lost_after;
 
@@ -111,7 +111,7 @@ pub enum Command {
 
 /// The sequence number of a write to the job store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Ticket(pub u64);
+pub struct WriteSeq(pub u64);
 
 /// Identifies one execution of a service method on this node. Ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::{Dialect, PeerProbe, RequestId, ServerId, Session, Turn};
+use mutirao_wire::{Dialect, PeerProbe, RequestId, RequestSeq, ServerId, Session};
 
 use super::LinkId;
 
@@ -90,7 +90,7 @@ pub struct Reply {
     /// The `ID` of the request, which the answer repeats.
     pub id: Option<RequestId>,
     /// The request's sequence number. `None` if no session numbers the requests on this link.
-    pub turn: Option<Turn>,
+    pub seq: Option<RequestSeq>,
 }
 
 /// An open link.
@@ -112,7 +112,7 @@ pub struct OpenLink {
 pub struct LinkTable {
     table: SortedMap<LinkId, OpenLink>,
     /// The link and sequence number of the request being handled. `None` once a handler has taken them to answer it.
-    current_request: Option<(LinkId, Turn)>,
+    current_request: Option<(LinkId, RequestSeq)>,
 }
 
 impl LinkTable {
@@ -162,19 +162,19 @@ impl LinkTable {
     }
 
     /// Records the link and sequence number of the request about to be handled.
-    pub fn begin_request(&mut self, link: LinkId, turn: Option<Turn>) {
-        self.current_request = turn.map(|turn| (link, turn));
+    pub fn begin_request(&mut self, link: LinkId, seq: Option<RequestSeq>) {
+        self.current_request = seq.map(|seq| (link, seq));
     }
 
     /// Takes the reply handle for the request being handled.
     pub fn take_reply(&mut self, link: LinkId, id: Option<RequestId>) -> Reply {
-        let turn = self.current_request.take_if(|(from, _)| *from == link).map(|(_, turn)| turn);
-        Reply { link, id, turn }
+        let seq = self.current_request.take_if(|(from, _)| *from == link).map(|(_, seq)| seq);
+        Reply { link, id, seq }
     }
 
     /// Takes the link and sequence number of the last request, if no handler has taken them. In that case the request
     /// gets no answer.
-    pub fn take_unanswered(&mut self) -> Option<(LinkId, Turn)> {
+    pub fn take_unanswered(&mut self) -> Option<(LinkId, RequestSeq)> {
         self.current_request.take()
     }
 }

@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use mutirao_wire::credit::CreditTotals;
 use mutirao_wire::gossip::Packet;
-use mutirao_wire::{Address, Datagram, Event, JobId, JobOrder, MasterReport, Message, ServiceName, SetName, Turn};
+use mutirao_wire::{
+    Address, Datagram, Event, JobId, JobOrder, MasterReport, Message, RequestSeq, ServiceName, SetName,
+};
 
 use crate::course_state::CourseState;
 use crate::masters::ExpectedMaster;
 use crate::processes::ProcessCommand;
 use crate::value_record::ValueBatch;
-use crate::{GroupWrite, JobWrite, LinkId, LogLevel, LogTicket, Run, RunId, Ticket};
+use crate::{GroupWrite, GroupWriteSeq, JobWrite, LinkId, LogLevel, Run, RunId, WriteSeq};
 
 /// An action that the event loop must perform for the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -44,24 +46,24 @@ pub enum Output {
         /// The connection.
         link: LinkId,
         /// The request's sequence number. The session holds the answer back until all earlier requests are completed.
-        turn: Turn,
+        seq: RequestSeq,
         /// The answer. `None`: the request has no answer.
         message: Option<Message>,
     },
     /// This request will be answered out of order, so the answers to later requests must not wait for it. Its own
-    /// answer will carry the sequence number [`Turn::ANY`].
+    /// answer will carry the sequence number [`RequestSeq::ANY`].
     Postpone {
         /// The connection.
         link: LinkId,
         /// The request's sequence number.
-        turn: Turn,
+        seq: RequestSeq,
     },
     /// Persist this change to a job, in the order of the sequence numbers, then pass `Input::Written` or
     /// `Input::WriteFailed`. Never used if
     /// [`QueueConfig::durability`](crate::QueueConfig::durability) is memory.
     Write {
         /// The sequence number of the write, starting at 1.
-        ticket: Ticket,
+        seq: WriteSeq,
         /// The change to persist.
         write: Box<JobWrite>,
     },
@@ -70,7 +72,7 @@ pub enum Output {
     /// `Input::GroupTrouble`.
     WriteGroup {
         /// The sequence number of the write, starting at 1.
-        ticket: LogTicket,
+        seq: GroupWriteSeq,
         /// The change to persist.
         write: GroupWrite,
     },

@@ -12,7 +12,7 @@ use mutirao_wire::{GroupId, Json, LedgerEntry, RaftId, ServiceName, SnapshotHead
 /// The sequence number of a write of the group's state: 1, 2, 3 ..., counted across all Raft engines since the node
 /// started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct LogTicket(pub u64);
+pub struct GroupWriteSeq(pub u64);
 
 /// The number of a job on its master. The upper 24 bits hold the boot number, which identifies one start of the master,
 /// and the lower 40 hold a counter. Numbers are never reused, and grow in the order of acceptance. At a million jobs a

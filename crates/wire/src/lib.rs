@@ -13,7 +13,7 @@
 //! answers in the peer's dialect. The rest of the node never deals with bytes or dialects.
 //!
 //! ```text
-//!   socket bytes ──> Session ──> Message, Turn ──> core ──> Turn, Message ──> Session ──> socket bytes
+//!   socket bytes ──> Session ──> Message, RequestSeq ──> core ──> RequestSeq, Message ──> Session ──> socket bytes
 //!                     │ malformed, unknown, too long: answered here
 //!                     └ bare heartbeat: answered here, and only counted
 //! ```
@@ -62,7 +62,6 @@ pub use consensus::ledger_json::{group_id, raft_ids};
 pub use consensus::settings::SettingName;
 pub use consensus::{exercise, non_voters};
 pub use declaration::json_object::{JsonReader, push_object};
-pub use declaration::literal::{HasTwin, Twin};
 pub use declaration::schema;
 pub use declaration::schema::{http_task, is_text_field};
 pub use decode::guess::is_error;
@@ -73,7 +72,7 @@ pub use dialect::{CloseReason, Decoded, Dialect, DialectMemory, Edge, ErrorCount
 pub use encode::{ObjectWriter, ReportNames, encode, encode_named_report, encode_report, push_number};
 pub use error::{ErrorAnswer, ErrorCode};
 pub use framing::datagram::{DISCOVERY_PORT, Undecodable, decode_datagram, encode_datagram};
-pub use framing::session::{MAX_WAITING, Session, Turn};
+pub use framing::session::{MAX_WAITING, RequestSeq, Session};
 pub use jobs::after::*;
 pub use jobs::history::*;
 pub use jobs::job::*;

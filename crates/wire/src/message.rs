@@ -205,7 +205,7 @@ cloned_once! {
         /// `REDIRECT` without an address: asks which node a new client should use. The receiver answers
         /// [`Body::Redirect`], naming itself or a better peer.
         #[doc(alias = "REDIRECT")]
-        WhereTo {
+        RedirectQuestion {
             /// `HOPS`: redirects that the requester has followed so far. Default 0.
             hops: u32,
         },
@@ -466,22 +466,22 @@ cloned_once! {
         /// `REPLICATE` / `OK`: the requested shared values, or the next step in comparing the two masters' copies.
         ReplicateAnswer(Box<crate::cluster::shared::Replicated>),
 
-        /// `FLEET`: lists the apps. A master answers [`Body::FleetAnswer`].
-        Fleet(Box<crate::workers::apps::AppsQuery>),
+        /// `FLEET`: lists the apps. A master answers [`Body::AppsAnswer`].
+        Apps(Box<crate::workers::apps::AppsQuery>),
         /// `FLEET` / `OK` with `SERVICES`: a page of the apps.
-        FleetAnswer(Box<crate::workers::apps::AppsAnswer>),
-        /// `FLEET` with `ACTION`: change an app. A master answers [`Body::FleetChanged`] once the group has agreed.
-        FleetChange(Box<crate::workers::apps::AppChange>),
+        AppsAnswer(Box<crate::workers::apps::AppsAnswer>),
+        /// `FLEET` with `ACTION`: change an app. A master answers [`Body::AppChanged`] once the group has agreed.
+        AppChange(Box<crate::workers::apps::AppChange>),
         /// `FLEET` / `OK` with `CHANGES`: the change is stored.
-        FleetChanged(Box<crate::workers::apps::AppChanged>),
-        /// `FLEET` with `LOGS`: requests an app's log output. A master answers [`Body::FleetLines`].
-        FleetLogs(Box<crate::workers::apps::AppLogs>),
+        AppChanged(Box<crate::workers::apps::AppChanged>),
+        /// `FLEET` with `LOGS`: requests an app's log output. A master answers [`Body::AppLines`].
+        AppLogs(Box<crate::workers::apps::AppLogs>),
         /// `FLEET` / `OK` with `LINES`: the next log lines of an app.
-        FleetLines(Box<crate::workers::apps::AppLines>),
-        /// `FLEET` with `SESSION`: a worker reports its instances. Its master answers [`Body::FleetOrders`].
-        FleetSync(Box<crate::workers::apps::AppSync>),
+        AppLines(Box<crate::workers::apps::AppLines>),
+        /// `FLEET` with `SESSION`: a worker reports its instances. Its master answers [`Body::AppOrders`].
+        AppSync(Box<crate::workers::apps::AppSync>),
         /// `FLEET` / `OK` with `ORDERS`: the instances that a worker may run.
-        FleetOrders(Box<crate::workers::apps::AppOrders>),
+        AppOrders(Box<crate::workers::apps::AppOrders>),
 
         /// `HELLO` with `TOKEN`: authenticates the connection with a token. The receiver answers [`Body::HelloAnswer`],
         /// or `UNAUTHORIZED`.
@@ -605,7 +605,7 @@ tasks! {
         tell CallsAnswer { server_id: "SERVER_ID", instances: "INSTANCES" as AtMost<{ usize::MAX }> };
     }
     "REDIRECT" Exact upper {
-        ask WhereTo { hops: "HOPS" as UpTo<{ u32::MAX as u64 }> } needs Read;
+        ask RedirectQuestion { hops: "HOPS" as UpTo<{ u32::MAX as u64 }> } needs Read;
     }
     "WORKERS" Typed {
         ask Workers { after: "AFTER" } needs Read;
@@ -711,14 +711,14 @@ tasks! {
         tell CopyAnswer(answer);
     }
     "FLEET" Quoted {
-        ask FleetChange(change if "ACTION" | "COPIES" | "COMMAND") needs Admin;
-        ask FleetSync(report if "SESSION") needs Work;
-        ask FleetLogs(query if "LOGS" | "TERM" | "THROUGH") needs Read;
-        ask Fleet(query) needs Read;
-        tell FleetChanged(answer) if "CHANGES";
-        tell FleetOrders(answer) if "ORDERS";
-        tell FleetLines(answer) if "LINES";
-        tell FleetAnswer(answer);
+        ask AppChange(change if "ACTION" | "COPIES" | "COMMAND") needs Admin;
+        ask AppSync(report if "SESSION") needs Work;
+        ask AppLogs(query if "LOGS" | "TERM" | "THROUGH") needs Read;
+        ask Apps(query) needs Read;
+        tell AppChanged(answer) if "CHANGES";
+        tell AppOrders(answer) if "ORDERS";
+        tell AppLines(answer) if "LINES";
+        tell AppsAnswer(answer);
     }
     "AUTH" Quoted {
         ask Auth(auth) needs Public;

@@ -22,14 +22,14 @@ groups! {
     /// marked as open by a shared value whose key contains the batch's name.
     work_request:
         Submit, Query, Result, Cancel, Bury, Kick, Retry, Jobs, Records, Batches, Batch, BatchChange,
-        Timeline, Why, History, Call, InnerCall, Broadcast, FleetChange, FleetLogs, Publish, Read, Course,
+        Timeline, Why, History, Call, InnerCall, Broadcast, AppChange, AppLogs, Publish, Read, Course,
         Requeue;
 
     /// Matches the requests that name no job, batch or method, and that a client may safely send twice.
     cluster_request:
         Hello, Login, AuthQuestion, Auth, Nodes, NodesOffering, Load, Events, Usage, Queues, Stats, Failing, Calls,
-        WhereTo, Workers, Control, ElectQuestion, LedgerQuestion, MembersQuestion, Exercise, Members, Settings,
-        LeaseQuestion, Lease, Loans, LoanAction, Totals, Guests, Doctor, Disk, Expiry, Keys, Watch, Fleet,
+        RedirectQuestion, Workers, Control, ElectQuestion, LedgerQuestion, MembersQuestion, Exercise, Members, Settings,
+        LeaseQuestion, Lease, Loans, LoanAction, Totals, Guests, Doctor, Disk, Expiry, Keys, Watch, Apps,
         Accounting;
 
     /// Matches the requests and notices that masters and workers send on their own behalf. Any batch names in them are
@@ -37,7 +37,7 @@ groups! {
     node_message:
         Heartbeat, Gossip, Leave, JobOutput, OutputTaken, Progress, Withdrawal, WorkerAlive, TaskRequest, QueryWith,
         Job, JobStop, JobNeeds, WorkerStatus, KeepAlive, Pong, ElectionAck, Elect, Agree, Proof, LoanRequest, Move,
-        Register, Release, Returned, Slots, Copy, Replicate, FleetSync, Version1, Piggyback;
+        Register, Release, Returned, Slots, Copy, Replicate, AppSync, Version1, Piggyback;
 
     /// Matches the answers that list batch names or results, and so must be adapted to the user who receives them.
     job_listing:
@@ -51,6 +51,6 @@ groups! {
         ElectAnswer, ElectVote, LedgerAnswer, AgreeAnswer, ExerciseAnswer, MembersAnswer, Admission, MembersDone,
         SettingsAnswer, LeasesAnswer, LeaseAnswer, LoanAnswer, ReleaseAnswer, LoansAnswer, LoanDone, TotalsAnswer,
         GuestsAnswer, WhyAnswer, DoctorAnswer, DiskAnswer, ExpiryAnswer, HistoryAnswer, PublishAnswer, ReadAnswer,
-        KeysAnswer, WatchAnswer, Change, CopyAnswer, ReplicateAnswer, FleetAnswer, FleetChanged, FleetLines,
-        FleetOrders, AuthProof, AuthAnswer, BroadcastAnswer, AccountingAnswer, Error, PeerLoad, RequeueAnswer;
+        KeysAnswer, WatchAnswer, Change, CopyAnswer, ReplicateAnswer, AppsAnswer, AppChanged, AppLines,
+        AppOrders, AuthProof, AuthAnswer, BroadcastAnswer, AccountingAnswer, Error, PeerLoad, RequeueAnswer;
 }

@@ -27,7 +27,7 @@ use mutirao_supervisor::credential_options::{master_options, worker_options};
 use mutirao_transport::Certificates;
 use mutirao_transport::tls::server_name;
 use mutirao_wire::shell::shell_word;
-use mutirao_wire::{Address, Host, Iso8601, literal};
+use mutirao_wire::{Address, Host, Iso8601};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
@@ -280,7 +280,7 @@ impl ClusterWriter {
     /// Writes a token if needed. Returns the expiry time of the token in `folder`, which may be from a previous run.
     fn put_token(&self, folder: &Path, role: TokenRole, host: &str) -> CliResult<Duration> {
         let ttl = Duration::from_secs(86_400) * self.days;
-        let request = literal!(TokenRequest { subject: Some(format!("{host:.64}")), ttl, ..TokenRequest::new(role) });
+        let request = TokenRequest { subject: Some(format!("{host:.64}")), ttl, ..TokenRequest::new(role) };
         let file = folder.join("token");
         self.renew(&file, &format!("{}\n", self.keys.secret.issue(&request)?.expose()))?;
         let (_, claims) = read_token("the token", &self.dir.join(file))?;

@@ -13,7 +13,7 @@ use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_os::PROGRAM;
 use mutirao_wire::text::TextDecoder;
 use mutirao_wire::time::parse_duration;
-use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MAX_LINE_BYTES, Token, literal};
+use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MAX_LINE_BYTES, Token};
 
 use crate::cli::credentials::{read_any_token, read_secret};
 use crate::cli::node_args::RequestArgs;
@@ -143,10 +143,10 @@ fn issue(args: TokenArgs) -> TokenCommandResult {
         }
         RoleArg::Standard(role) => TokenRequest::new(role),
         RoleArg::User => TokenRequest::new(TokenRole::Client),
-        RoleArg::Neighbour => literal!(TokenRequest { ttl: NEIGHBOUR_TTL, ..TokenRequest::new(TokenRole::Client) }),
+        RoleArg::Neighbour => TokenRequest { ttl: NEIGHBOUR_TTL, ..TokenRequest::new(TokenRole::Client) },
     };
     let ttl = args.ttl.unwrap_or(default.ttl);
-    let request = literal!(TokenRequest { subject: args.subject, ttl, methods: args.method, ..default });
+    let request = TokenRequest { subject: args.subject, ttl, methods: args.method, ..default };
     let secret = read_secret(&path)?;
     let token = match role {
         RoleArg::Standard(_) => secret.issue(&request)?,

@@ -11,7 +11,7 @@ use mutirao_client::question::{CONSENSUS_TIMEOUT, question};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{AppLines, AppLogs, LogLine};
 use mutirao_wire::text::one_line;
-use mutirao_wire::{AppName, Body, literal};
+use mutirao_wire::{AppName, Body};
 use serde_json::json;
 
 use super::settings::parse_name;
@@ -63,17 +63,13 @@ pub(super) struct AppLogReader {
 
 impl AppLogReader {
     pub(super) fn new(name: &AppName) -> AppLogReader {
-        AppLogReader {
-            query: literal!(AppLogs { name: name.clone(), term: 0, through: 0 }),
-            seen: SortedMap::new(),
-            json: false,
-        }
+        AppLogReader { query: AppLogs { name: name.clone(), term: 0, through: 0 }, seen: SortedMap::new(), json: false }
     }
 
     /// Fetches the next page, and moves its lines to `shown`, each with its instance index.
     fn fetch_page(&mut self, master: &mut Connection, shown: &mut Vec<(u32, String)>) -> Result<AppLines, AskError> {
         let (_, mut page) =
-            question::<AppLines>(master, Body::FleetLogs(Box::new(self.query.clone())), CONSENSUS_TIMEOUT)?;
+            question::<AppLines>(master, Body::AppLogs(Box::new(self.query.clone())), CONSENSUS_TIMEOUT)?;
         self.query.term = page.term;
         self.query.through = page.through;
         shown.extend(page.lines.drain(..).filter_map(|line| Some((line.index, self.format_line(&line)?))));
@@ -180,14 +176,7 @@ mod tests {
         let name = AppName::new("web").unwrap();
         let mut reader = AppLogReader::new(&name);
         let mut show = |index, seq, nth| {
-            reader.format_line(&literal!(LogLine {
-                name: name.clone(),
-                index,
-                session: 7,
-                seq,
-                nth,
-                text: "x".to_owned()
-            }))
+            reader.format_line(&LogLine { name: name.clone(), index, session: 7, seq, nth, text: "x".to_owned() })
         };
         assert_eq!(show(0, 4, 4).unwrap(), "web.0 | [3 lines are no longer kept]\nweb.0 | x");
         assert_eq!(show(1, 5, 1).unwrap(), "web.1 | x");

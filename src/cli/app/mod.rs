@@ -21,7 +21,7 @@ use mutirao_os::PROGRAM;
 use mutirao_wire::apps::{AppChange, AppChanged, AppView, DEFAULT_LEASE, Declaration, InstanceState, MAX_INSTANCES};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Seconds;
-use mutirao_wire::{AppName, Body, ErrorCode, literal};
+use mutirao_wire::{AppName, Body, ErrorCode};
 use serde_json::json;
 use settings::{AppSettingsArgs, PreparedApp, parse_name};
 
@@ -203,7 +203,7 @@ impl AppChangeArgs {
 }
 
 fn send_change(master: &mut Connection, change: &AppChange) -> Result<AppChanged, AskError> {
-    Ok(question(master, Body::FleetChange(Box::new(change.clone())), CONSENSUS_TIMEOUT)?.1)
+    Ok(question(master, Body::AppChange(Box::new(change.clone())), CONSENSUS_TIMEOUT)?.1)
 }
 
 /// Applies the apps declared in a file. Nothing is changed until the leader has validated all of them.
@@ -215,7 +215,7 @@ fn apply(declarations: Vec<PreparedApp>, dry_run: bool, prune: bool, args: &AppC
     for (declaration, archive) in declarations {
         // Send the files even for an unchanged app, in case the masters have lost them.
         archives.extend(archive);
-        let check = AppChange::Apply(literal!(Declaration { dry_run: true, ..declaration.clone() }));
+        let check = AppChange::Apply(Declaration { dry_run: true, ..declaration.clone() });
         let lines = send_change(&mut master, &check).map_err(|error| format!("{}: {error}", declaration.name))?.changes;
         let is_new = others.extract_if(.., |app| app.name == declaration.name).count() == 0;
         let verdict = match (is_new, lines.is_empty()) {

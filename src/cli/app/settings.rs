@@ -11,7 +11,7 @@ use mutirao_client::files::apps::AppArchive;
 use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{Declaration, Environment, MAX_APP_NAME, MAX_INSTANCES, MAX_SPEC_BYTES};
-use mutirao_wire::{AppName, LEASE_TTL, MAX_SLOTS, Needs, literal, text};
+use mutirao_wire::{AppName, LEASE_TTL, MAX_SLOTS, Needs, text};
 use serde::Deserialize;
 
 use super::dotenv::{self, is_valid_variable_name};
@@ -148,7 +148,7 @@ impl AppSettingsArgs {
         let paths = self.input.as_ref().filter(|paths| !paths.iter().all(|path| path == Path::new("none")));
         let archive =
             paths.map(|paths| AppArchive::of(base, paths)).transpose().map_err(|error| format!("input: {error}"))?;
-        let declaration = literal!(Declaration {
+        let declaration = Declaration {
             name,
             copies: self.instances,
             command: Some(self.command).filter(|command| !command.is_empty()),
@@ -166,7 +166,7 @@ impl AppSettingsArgs {
             env: has_env.then_some(env),
             dry_run: false,
             open: false,
-        });
+        };
         Ok((declaration, archive))
     }
 }

@@ -7,14 +7,14 @@ use mutirao_os::PROGRAM;
 use mutirao_wire::apps::{AppView, AppsAnswer, AppsQuery, InstanceState, InstanceView};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{AppName, Body, literal};
+use mutirao_wire::{AppName, Body};
 
 use crate::cli::output::command_output::OutputStyle;
 use crate::cli::output::table::{TableColumns, grid};
 
 /// Fetches the named app, or all apps.
 pub(super) fn fetch_apps(master: &mut Connection, name: Option<&AppName>) -> Result<WithLines<Vec<AppView>>, AskError> {
-    let page = |after| Body::Fleet(Box::new(literal!(AppsQuery { name: name.cloned(), after })));
+    let page = |after| Body::Apps(Box::new(AppsQuery { name: name.cloned(), after }));
     let (lines, pages) = all_pages::<AppsAnswer>(master, CONSENSUS_TIMEOUT, page)?;
     Ok((lines, pages.into_iter().flat_map(|page| page.services).collect()))
 }

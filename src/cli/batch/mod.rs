@@ -35,8 +35,8 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
-    BatchView, BatchesAnswer, Body, JobCounts, JobRecord, JobStatus, RecordsAnswer, RecordsQuery, ServiceName, literal,
-    quote, status_words,
+    BatchView, BatchesAnswer, Body, JobCounts, JobRecord, JobStatus, RecordsAnswer, RecordsQuery, ServiceName, quote,
+    status_words,
 };
 
 use super::job::change::{self, RETRIED};
@@ -387,7 +387,7 @@ impl BatchArgs {
 fn newest(connection: &Connection, name: &ServiceName, status: JobStatus) -> impl Iterator<Item = JobRecord> {
     let batch = Some(name.clone());
     let status = Some(status);
-    let query = Box::new(literal!(RecordsQuery { batch, status, newest: Some(1), ..RecordsQuery::default() }));
+    let query = Box::new(RecordsQuery { batch, status, newest: Some(1), ..RecordsQuery::default() });
     let pages = connection
         .query_all(|connection| question::<RecordsAnswer>(connection, Body::Records(query.clone()), Duration::ZERO));
     pages.into_iter().filter_map(|(_, page)| page.ok()?.1.jobs.into_iter().next())

@@ -17,7 +17,7 @@ use mutirao_client::question::each_page_of_jobs;
 use mutirao_os::PROGRAM;
 use mutirao_wire::{
     Address, Body, ErrorCode, JobAnswer, JobId, JobRecord, JobRef, JobStatus, JobTask, JobsQuery, Message,
-    RecordsQuery, RequestId, literal,
+    RecordsQuery, RequestId,
 };
 use serde_json::json;
 
@@ -136,7 +136,7 @@ fn cancel_own(request: &RequestArgs) -> CliResult {
             .with_hint(format!("name the jobs or batches; `{PROGRAM} job ls` lists them"))
             .before_any_change());
     };
-    let query = literal!(RecordsQuery { owner: Some(user), ..RecordsQuery::default() });
+    let query = RecordsQuery { owner: Some(user), ..RecordsQuery::default() };
     let Gathered { found: mut jobs, unreachable } = matching(&connection, &query)?;
     jobs.retain(|(_, job)| !job.view.status.is_ended());
     Ok(cancel_many(request, jobs).with_errors(unreachable).print())
@@ -206,7 +206,7 @@ impl BulkChange {
 
 /// Retries the buried jobs of all masters. A replicated job is retried at only one of them.
 fn retry_all(to: &ToArgs, changes: &RetryArgs) -> BulkChange {
-    let buried = literal!(RecordsQuery { status: Some(JobStatus::Buried), ..RecordsQuery::default() });
+    let buried = RecordsQuery { status: Some(JobStatus::Buried), ..RecordsQuery::default() };
     match to.join().and_then(|connection| matching(&connection, &buried)) {
         Ok(jobs) => changes.retry_many(to, jobs.report_unreachable()),
         Err(error) => BulkChange { count: 0, errors: vec![error.to_string()] },

@@ -18,7 +18,7 @@ use mutirao_wire::text::{bytes_text, one_line, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
     BatchName, BatchesAnswer, Body, DEFAULT_QUEUE, JOBS_PAGE, JobCounts, JobRecord, JobStatus, JobsAnswer, NamesQuery,
-    QueueName, RecordsAnswer, RecordsQuery, ServiceName, Share, literal, quote, status_words,
+    QueueName, RecordsAnswer, RecordsQuery, ServiceName, Share, quote, status_words,
 };
 use serde_json::value::RawValue;
 
@@ -98,7 +98,7 @@ impl JobsArgs {
     /// Builds the query. A master can filter by at most one status, so if several are wanted, the query asks for all
     /// statuses and `selects` filters the jobs.
     fn query(&self) -> RecordsQuery {
-        literal!(RecordsQuery {
+        RecordsQuery {
             status: self.status.as_ref().filter(|wanted| wanted.len() == 1).and_then(BTreeSet::first).copied(),
             service: self.service.clone(),
             batch: self.batch.clone(),
@@ -108,7 +108,7 @@ impl JobsArgs {
             max_age: self.since,
             min_age: self.before,
             ..RecordsQuery::default()
-        })
+        }
     }
 }
 
@@ -214,7 +214,7 @@ fn show_all(
     let parts = all.report_unreachable();
     let mut out = io::BufWriter::new(out);
     if style.json {
-        let answer = |jobs, more| Body::RecordsAnswer(Box::new(literal!(RecordsAnswer { jobs, more })));
+        let answer = |jobs, more| Body::RecordsAnswer(Box::new(RecordsAnswer { jobs, more }));
         for part in &parts {
             for page in OutputStyle::pages(&part.answer, false, answer) {
                 writeln!(out, "{}", style.value(&part.with_master_key(&page)))?;

@@ -17,7 +17,7 @@ use mutirao_client::user_files::undo::LogSubject;
 use mutirao_client::waiting::record_of;
 use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSummary;
-use mutirao_wire::{Address, ErrorCode, JobRecord, JobRef, JobStatus, RetryOptions, RetryRequest, literal};
+use mutirao_wire::{Address, ErrorCode, JobRecord, JobRef, JobStatus, RetryOptions, RetryRequest};
 
 use super::change::{BulkChange, change_at};
 use super::show::status_of;
@@ -54,7 +54,7 @@ impl RetryArgs {
 
     fn options(&self, cancelled: bool) -> RetryOptions {
         let changes = RetryOptions::towards(&self.table.job).expect("the parser has checked the ranges");
-        literal!(RetryOptions { cancelled, ..changes })
+        RetryOptions { cancelled, ..changes }
     }
 
     /// The paths of `--input`, as they must be written in the root of the jobs' project.

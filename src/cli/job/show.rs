@@ -21,9 +21,7 @@ use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::command::ImpliedNeeds;
 use mutirao_wire::text::{printable, printable_with_tabs};
-use mutirao_wire::{
-    Body, JobAnswer, JobOutput, JobRecord, JobRef, JobStatus, JobView, RecordsQuery, Watch, literal, shell,
-};
+use mutirao_wire::{Body, JobAnswer, JobOutput, JobRecord, JobRef, JobStatus, JobView, RecordsQuery, Watch, shell};
 
 use super::inspect::{InspectArgs, show_provenance};
 use crate::cli::names::{self, Access};
@@ -115,7 +113,7 @@ fn show(args: &ResultArgs, job: &JobRef, started: Instant) -> u8 {
     }
     let mut printed = lock(&printed);
     let errors = printed.finish(outcome.as_ref().ok());
-    let short = literal!(RecordsQuery { newest: Some(1), ..RecordsQuery::default() });
+    let short = RecordsQuery { newest: Some(1), ..RecordsQuery::default() };
     if !args.json
         && let Ok(reply) = &outcome
         && let Body::JobAnswer(answer) = &reply.message.body
@@ -160,7 +158,7 @@ pub(crate) fn gpu_remarks_on(master: &mut Connection, job: &JobRef) -> Vec<Strin
         return Vec::new();
     };
     let result = if job.status == JobStatus::Running {
-        let query = literal!(RecordsQuery { output: true, ..RecordsQuery::default() });
+        let query = RecordsQuery { output: true, ..RecordsQuery::default() };
         record_of(master, &job.job_id, query).and_then(|record| record.view.result)
     } else {
         job.result
@@ -194,7 +192,7 @@ fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<Out
     if job.status.is_ended() {
         return;
     }
-    let query = literal!(RecordsQuery { output: true, ..RecordsQuery::default() });
+    let query = RecordsQuery { output: true, ..RecordsQuery::default() };
     let first = record_of(master, &job.job_id, query.clone());
     let Some(first) = first.filter(|it| runs_command(&it.view) && !it.result_omitted) else {
         if job.status == JobStatus::Running {

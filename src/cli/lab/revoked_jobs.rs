@@ -2,7 +2,7 @@
 
 use mutirao_client::gather::{Gathered, matching};
 use mutirao_os::PROGRAM;
-use mutirao_wire::{Body, RecordsQuery, literal};
+use mutirao_wire::{Body, RecordsQuery};
 
 use crate::cli::confirmation;
 use crate::cli::job::change::{BulkChange, change_many, ids};
@@ -12,7 +12,7 @@ use crate::cli::output::command_output::CommandOutput;
 /// Cancels the member's jobs unless `keeps_jobs` is set or the user declines, and adds the outcome to the
 /// revocation's `output`.
 pub(super) fn cancel_or_keep(name: &str, keeps_jobs: bool, to: &ToArgs, mut output: CommandOutput) -> CommandOutput {
-    let query = literal!(RecordsQuery { owner: Some(name.to_owned()), ..RecordsQuery::default() });
+    let query = RecordsQuery { owner: Some(name.to_owned()), ..RecordsQuery::default() };
     let listed = to.join().and_then(|connection| matching(&connection, &query));
     let Gathered { found, unreachable } =
         listed.unwrap_or_else(|error| Gathered { found: Vec::new(), unreachable: vec![error] });

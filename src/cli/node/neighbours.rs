@@ -10,7 +10,7 @@ use mutirao_loans::slots::{NeighbourConfig, NeighbourGrant};
 use mutirao_os::PROGRAM;
 use mutirao_runtime::NeighbourLogin;
 use mutirao_transport::{CertificateFiles, Certificates};
-use mutirao_wire::{Address, MAX_NAME_BYTES, Token, literal, quote};
+use mutirao_wire::{Address, MAX_NAME_BYTES, Token, quote};
 
 use crate::cli::credentials::{follow_token, read_any_token};
 use crate::cli::path::expand_tilde;
@@ -111,7 +111,7 @@ impl NeighbourSpec {
             }
         }
         // Validate the method patterns by the same rules as those in a token.
-        let request = literal!(TokenRequest { methods: parts.methods.clone(), ..TokenRequest::new(TokenRole::Client) });
+        let request = TokenRequest { methods: parts.methods.clone(), ..TokenRequest::new(TokenRole::Client) };
         request.claims(0).map_err(|error| error.to_string())?;
         Ok(parts)
     }

@@ -15,7 +15,7 @@ use mutirao_runtime::{ReportOptions, Security};
 use mutirao_service::{ExecutorConfig, System};
 use mutirao_state_machine::{Config, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
 use mutirao_transport::Certificates;
-use mutirao_wire::{Address, Dialect, Durability, Permille, Role, literal};
+use mutirao_wire::{Address, Dialect, Durability, Permille, Role};
 
 use super::neighbours;
 use super::run_args::{LendTo, LendingRuleArg};
@@ -211,7 +211,7 @@ impl NodeOptions {
             // A master only offers the system service, because its workers run the jobs.
             services.services = vec![Box::new(System::new())];
         }
-        let mut setup = literal!(Setup {
+        let mut setup = Setup {
             name: args.name.map(|label| label.0),
             state,
             fresh,
@@ -219,16 +219,16 @@ impl NodeOptions {
             stop_grace: args.grace.map_or(Duration::ZERO, |duration| duration.0),
             loans,
             discovery: args.discovery.and_then(|discovery| discovery.0),
-            security: literal!(Security {
+            security: Security {
                 no_udp: args.no_udp == Some(true),
                 max_file_bytes: args.max_file_bytes.map(|bytes| bytes.0),
                 max_cache_bytes: args.max_cache_bytes.map(|bytes| bytes.0),
                 copies: args.copies,
                 ..security
-            }),
+            },
             redis,
             ..Setup::new(config, services)
-        });
+        };
         setup.protocols.tag = Some(args.shared.tag.map(|label| label.0).unwrap_or_default());
         setup.protocols.on_event = args.on_event.filter(|command| !command.trim().is_empty());
         setup.protocols.reporting = reporting;

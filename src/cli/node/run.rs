@@ -23,8 +23,8 @@ use mutirao_store::{StateDir, StateError};
 use mutirao_supervisor::lifetime::{self, NeverServed};
 use mutirao_supervisor::slurm::allocation::AllocatedWorker;
 use mutirao_supervisor::supervised::SupervisedNode;
+use mutirao_wire::Address;
 use mutirao_wire::shell::shell_word;
-use mutirao_wire::{Address, literal};
 
 use super::console::Console;
 use super::option_source::{read_file, with_sources};
@@ -92,7 +92,7 @@ fn run_node(mut options: NodeOptions) -> CliResult<Stop> {
     let NodeOptions { setup, open, is_first_sprint, log_level, output, manifests, mqtt, lifetime, .. } = options;
     let home = supervised.as_ref().map(|lab| lab.home.clone());
     let (exit_reason_sender, exit_reason) = crossbeam_channel::bounded(1);
-    let setup = literal!(Setup { tls, ..setup });
+    let setup = Setup { tls, ..setup };
     let mut console =
         Console::start(output, log_level, is_worker, &Address::of(bound).to_string()).map_err(console_error)?;
     console.is_open = open;

@@ -12,7 +12,7 @@ use mutirao_cli_support::options::{OptionError, check, list, read_password};
 use mutirao_os::PROGRAM;
 use mutirao_runtime::Security;
 use mutirao_service::Redis;
-use mutirao_wire::{Address, Host, literal};
+use mutirao_wire::{Address, Host};
 use serde::{Deserialize, Deserializer};
 
 use super::option_source;
@@ -175,7 +175,7 @@ impl SharedArgs {
         })?;
         let host = |text: &str| text.parse::<Host>().ok().map(|_| text.to_ascii_lowercase());
         let clients_optional = self.tls_client_auth == Some(ClientAuth::Optional);
-        Ok(literal!(Security {
+        Ok(Security {
             secret: self.secret_file.as_deref().map(read_secret).transpose()?,
             token_file: token.clone().map(|token| follow_token(token, self.token_file)).transpose()?,
             token,
@@ -191,7 +191,7 @@ impl SharedArgs {
                 "one origin without a path, such as https://app.example",
             )?,
             ..Security::default()
-        }))
+        })
     }
 
     /// Validates the Redis options, without connecting.

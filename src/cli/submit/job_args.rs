@@ -27,7 +27,7 @@ use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::shell;
 use mutirao_wire::stable_text::{StableText, format_stable};
 use mutirao_wire::time::exact_duration_text;
-use mutirao_wire::{After, JobId, JobOptions, MAX_JOB_TIME, RecordsQuery, ServiceName, Submit, literal};
+use mutirao_wire::{After, JobId, JobOptions, MAX_JOB_TIME, RecordsQuery, ServiceName, Submit};
 
 use super::project::ProjectArgs;
 use super::table_args::{TableArgs, is_status, values};
@@ -307,7 +307,7 @@ impl JobSettings {
 
 /// Prints the default time limit that the master applied to a command submitted without one.
 pub(crate) fn note_time_limit(master: &mut dyn RequestChannel, job: &JobId) {
-    let short = literal!(RecordsQuery { newest: Some(1), ..RecordsQuery::default() });
+    let short = RecordsQuery { newest: Some(1), ..RecordsQuery::default() };
     let limit = match record_of(master, job, short).and_then(|record| record.timeout) {
         Some(limit) if limit >= MAX_JOB_TIME => return,
         Some(limit) => exact_duration_text(limit.as_millis() as u64),

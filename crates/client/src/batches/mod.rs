@@ -13,7 +13,7 @@ mod warnings;
 pub(crate) use comparison::{BatchComparison, JobIdentity};
 pub use comparison::{KeepPolicy, UpdateReport};
 use mutirao_wire::batch::{BatchChange, BatchQuery, sort_by_position};
-use mutirao_wire::{ErrorCode, JobCounts, JobId, JobOptions, ServiceName, Submit, literal};
+use mutirao_wire::{ErrorCode, JobCounts, JobId, JobOptions, ServiceName, Submit};
 pub use open_marks::OpenBatches;
 pub use owners::current_user;
 pub use summary::{BatchSummary, MasterBatches, jobs_of};
@@ -71,7 +71,7 @@ impl Client {
         name: &ServiceName,
         jobs: impl IntoIterator<Item = (Submit, JobOptions)>,
     ) -> Result<(Vec<JobId>, UpdateReport), Error> {
-        let common_options = literal!(JobOptions { batch: Some(name.clone()), ..JobOptions::default() });
+        let common_options = JobOptions { batch: Some(name.clone()), ..JobOptions::default() };
         let plan = BatchPlan::new(
             self.node.duplicate(),
             common_options,

@@ -8,7 +8,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_wire::batch::OpenMark;
-use mutirao_wire::{BatchName, MAX_DELAY, OPEN_PREFIX, literal};
+use mutirao_wire::{BatchName, MAX_DELAY, OPEN_PREFIX};
 
 use crate::connection::Connection;
 use crate::masters::OUTAGE_TIMEOUT;
@@ -41,7 +41,7 @@ impl OpenBatches {
         for batch in batches {
             let key =
                 if run.is_empty() { format!("{OPEN_PREFIX}{batch}") } else { format!("{OPEN_PREFIX}{batch}:{run}") };
-            marks.client.publish_for(&key, literal!(OpenMark { jobs, ..OpenMark::default() }).to_value(), MAX_DELAY)?;
+            marks.client.publish_for(&key, OpenMark { jobs, ..OpenMark::default() }.to_value(), MAX_DELAY)?;
             marks.keys.push(key);
         }
         Ok(OpenBatches(Arc::new(Mutex::new(Some(marks)))))
@@ -77,7 +77,7 @@ impl OpenBatches {
     pub fn stop(&self) {
         let Some(PublishedMarks { client, keys, jobs }) = self.take() else { return };
         let mut client = client.patience(STOP_TIMEOUT);
-        let stopped = literal!(OpenMark { jobs, is_stopped: true, ..OpenMark::default() }).to_value();
+        let stopped = OpenMark { jobs, is_stopped: true, ..OpenMark::default() }.to_value();
         // If this fails, the batch appears to be still receiving jobs instead of interrupted.
         let _: Result<(), _> = keys.iter().try_for_each(|key| client.publish_for(key, &stopped, MAX_DELAY).map(drop));
     }

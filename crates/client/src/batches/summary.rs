@@ -11,7 +11,7 @@ use mutirao_sorted::SliceOrder;
 use mutirao_wire::batch::{BatchAnswer, BatchChange, BatchJob, BatchQuery, Gaps, Part};
 use mutirao_wire::{
     Address, BatchName, BatchView, BatchesAnswer, Body, ErrorAnswer, ErrorCode, JobCounts, JobStatus, NamesQuery,
-    RecordsQuery, ServerId, literal,
+    RecordsQuery, ServerId,
 };
 
 use super::unfinished;
@@ -60,7 +60,7 @@ fn has_lost_outputs(connection: &mut Connection, pages: &[BatchesAnswer]) -> boo
 
 /// A batch's jobs, oldest first, each with the master where it has progressed furthest. Results are omitted.
 pub fn jobs_of(connection: &Connection, name: &BatchName) -> Result<Gathered<PlacedJobs>, AskError> {
-    matching(connection, &literal!(RecordsQuery { batch: Some(name.clone()), ..RecordsQuery::default() }))
+    matching(connection, &RecordsQuery { batch: Some(name.clone()), ..RecordsQuery::default() })
 }
 
 impl BatchSummary {

@@ -6,7 +6,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_wire::time::age_text;
-use mutirao_wire::{BatchName, Body, JobId, JobStatus, RecordsAnswer, RecordsQuery, literal};
+use mutirao_wire::{BatchName, Body, JobId, JobStatus, RecordsAnswer, RecordsQuery};
 
 use super::BatchSummary;
 use crate::Error;
@@ -54,7 +54,7 @@ impl UpdateWarnings {
             let page = |after| {
                 let batch = Some(self.batch.clone());
                 let status = Some(JobStatus::Running);
-                Body::Records(Box::new(literal!(RecordsQuery { batch, status, after, ..RecordsQuery::default() })))
+                Body::Records(Box::new(RecordsQuery { batch, status, after, ..RecordsQuery::default() }))
             };
             let (_, pages) =
                 all_pages::<RecordsAnswer>(&mut summary.connection.pinned_to(&holder.address), Duration::ZERO, page)?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mutirao_wire::checkpoint::{INCOMPLETE, NEVER_SEEN, UnsavedOutput};
 use mutirao_wire::text::one_line;
-use mutirao_wire::{Body, ErrorCode, JobId, JobRef, Json, RetryOptions, RetryRequest, literal};
+use mutirao_wire::{Body, ErrorCode, JobId, JobRef, Json, RetryOptions, RetryRequest};
 use serde::de::DeserializeOwned;
 
 use super::{BatchRun, EngineEvent, Error, EventHandler, JobDraft};
@@ -54,8 +54,7 @@ impl BatchRun {
         }
         let needs = &draft.options.needs;
         let slots = Some(needs.slots()).filter(|slots| *slots != record.options.needs.slots());
-        let options =
-            literal!(RetryOptions { cancelled: true, slots, memory: needs.memory(), timeout: draft.submit.timeout });
+        let options = RetryOptions { cancelled: true, slots, memory: needs.memory(), timeout: draft.submit.timeout };
         let retry =
             RetryRequest { job: job.clone(), options, files: None, tree: false, lab_only: draft.options.lab_only };
         ask_about(&mut holder, &job, &Body::Retry(Box::new(retry)))?;

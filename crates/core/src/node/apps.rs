@@ -9,7 +9,7 @@ use mutirao_group::apps::{InstanceRunner, is_report};
 use mutirao_state_machine::LinkId;
 use mutirao_wire::apps::{AppChange, AppOrders};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, literal};
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId};
 use mutirao_worker::WorkerMachine;
 
 use super::subjects::{GroupHandler, WorkerSide};
@@ -24,18 +24,18 @@ impl GroupHandler<'_> {
             self.outbox.links.of_other_accounts().any(is_member)
         };
         match &mut body {
-            Body::FleetChange(_) if has_other_account() => {
+            Body::AppChange(_) if has_other_account() => {
                 let detail = "a master of another account is a member of this group, and would get the app; nothing \
                     was changed. Give all masters the same --secret-file, or give yours a --group of their own";
                 let error = ErrorAnswer::new("FLEET", ErrorCode::Forbidden, detail);
                 return self.outbox.answer(link, id, Body::Error(Box::new(error)));
             }
-            Body::FleetChange(change) => {
+            Body::AppChange(change) => {
                 if let AppChange::Run(it) | AppChange::Update(it) | AppChange::Apply(it) = &mut **change {
                     it.open |= is_open;
                 }
             }
-            Body::FleetSync(report) if self.farm.native_on(link) == Some(&report.worker) => {
+            Body::AppSync(report) if self.farm.native_on(link) == Some(&report.worker) => {
                 // Report a worker borrowed from another group as drained, so that it gets no app instances. It would
                 // lose them when it is returned.
                 let loan =
@@ -50,11 +50,11 @@ impl GroupHandler<'_> {
                     !self.own.protected && self.group.as_ref().is_some_and(|group| group.has_remote_member());
                 let elsewhere = self.group.as_ref().map(|group| group.majority_elsewhere(now)).unwrap_or_default();
                 if !elsewhere.is_empty() && !report.instances.is_empty() {
-                    let advice = literal!(AppOrders { elsewhere, ..AppOrders::default() });
-                    self.outbox.send(link, Message::plain(Body::FleetOrders(Box::new(advice))));
+                    let advice = AppOrders { elsewhere, ..AppOrders::default() };
+                    self.outbox.send(link, Message::plain(Body::AppOrders(Box::new(advice))));
                 }
             }
-            Body::FleetSync(_) if !is_member => {
+            Body::AppSync(_) if !is_member => {
                 let detail = "only a worker may report app instances, and only on the connection that it registered on";
                 let error = ErrorAnswer::new("FLEET", ErrorCode::NotNative, detail);
                 return self.outbox.answer(link, id, Body::Error(Box::new(error)));
@@ -75,7 +75,7 @@ impl WorkerSide<'_> {
         now: Time,
     ) -> Option<Body> {
         let orders = match body {
-            Body::FleetOrders(orders) => orders,
+            Body::AppOrders(orders) => orders,
             // Ignore an error in answer to this worker's instance report, since the next report is due soon.
             Body::Error(_) if id.is_some_and(is_report) => return None,
             Body::WorkerWelcome(welcome) => {

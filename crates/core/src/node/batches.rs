@@ -8,12 +8,12 @@ use std::collections::VecDeque;
 
 use mutirao_peers::values::{SharedValues, ValueTable};
 use mutirao_sorted::SortedSet;
-use mutirao_state_machine::Ticket;
+use mutirao_state_machine::WriteSeq;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::batch::{BatchAnswer, BatchChange, Gaps, MAX_MARKS, PART_PREFIX, Part, marked_batch};
 use mutirao_wire::batch_control::{CONTROL_PREFIX, ControlChange, Overrides, StoredControls};
 use mutirao_wire::time::Time;
-use mutirao_wire::{BatchName, Body, ErrorAnswer, ErrorCode, MAX_DELAY, OPEN_PREFIX, literal};
+use mutirao_wire::{BatchName, Body, ErrorAnswer, ErrorCode, MAX_DELAY, OPEN_PREFIX};
 
 use super::subjects::BatchHandler;
 use super::values::{INTERNAL_WRITE_LIMIT, keys_below};
@@ -24,7 +24,7 @@ const MAX_WAITING: usize = 4096;
 #[derive(Debug, Default)]
 pub(super) struct BatchSyncState {
     /// The pending answers to BATCH changes, each with the ticket of the queue write that it waits for.
-    waiting: VecDeque<(Ticket, Reply, BatchAnswer)>,
+    waiting: VecDeque<(WriteSeq, Reply, BatchAnswer)>,
     /// The sequence number of the last processed change to the shared values.
     last_read: u64,
     /// The batches whose entries in the shared key-value store have changed, but have not been passed to the queue yet.
@@ -137,11 +137,11 @@ impl BatchHandler<'_> {
         }
         let has_failed =
             std::mem::take(&mut self.value_clients.has_internal_write_failed) || self.queue.disk().is_failing();
-        while let Some((ticket, reply, answer)) = self.batch_sync.waiting.front_mut() {
+        while let Some((seq, reply, answer)) = self.batch_sync.waiting.front_mut() {
             if has_failed {
                 let detail = "cannot write to the disk, so a crash would undo the change; send it again later";
                 self.outbox.reply_error(reply, ErrorAnswer::new("BATCH", ErrorCode::StoreFailed, detail));
-            } else if self.queue.disk().has_written(*ticket) && self.value_clients.internal_writes.is_empty() {
+            } else if self.queue.disk().has_written(*seq) && self.value_clients.internal_writes.is_empty() {
                 self.outbox.reply(reply, Body::BatchAnswer(Box::new(std::mem::take(answer))));
             } else {
                 break;
@@ -191,7 +191,7 @@ impl BatchHandler<'_> {
             .queue
             .batches()
             .local_part_is_replicated(name)
-            .map(|is_copied| literal!(Part { master, is_copied, is_empty, owners }).to_value());
+            .map(|is_copied| Part { master, is_copied, is_empty, owners }.to_value());
         let live = values.table().live();
         let present = live.get(key.as_str()).and_then(|record| record.value.as_deref());
         let has_capacity = present.is_some() || live.len() < INTERNAL_WRITE_LIMIT;

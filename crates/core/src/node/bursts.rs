@@ -16,18 +16,16 @@ impl Node {
     /// them, such as assigning jobs, may be left to the next [`Node::handle`] or [`Node::settle`]. Call one of the two
     /// before you call [`Node::deadline`]. All other outputs are available at once, in the same order.
     pub(crate) fn handle_one_of_many(&mut self, input: Input, now: Time) {
-        let (link, turn, Message { id, body }) = match input {
+        let (link, seq, Message { id, body }) = match input {
             Input::Message { link, message } if is_batchable(link, &message) => (link, None, message),
-            Input::Request { link, turn, message } if is_batchable(link, &message) => (link, Some(turn), message),
-            Input::Request { link, turn, message: Message { id, body: Body::Load } }
+            Input::Request { link, seq, message } if is_batchable(link, &message) => (link, Some(seq), message),
+            Input::Request { link, seq, message: Message { id, body: Body::Load } }
                 if now == self.own.now && !link.is_outbound() && !self.own.stopped =>
             {
                 // If the clock has not advanced since the previous input, a LOAD request changes no state. Finish any
                 // deferred work and answer it directly.
                 self.settle(now);
-                return self
-                    .outbox
-                    .reply(&Reply { link, id, turn: Some(turn) }, Body::LoadAnswer(Box::new(self.load())));
+                return self.outbox.reply(&Reply { link, id, seq: Some(seq) }, Body::LoadAnswer(Box::new(self.load())));
             }
             Input::Message { link, message } if is_batchable_on_worker(&message) && self.is_session(link) => {
                 let now = self.begin_burst_input(now);
@@ -44,7 +42,7 @@ impl Node {
             input => return self.handle(input, now),
         };
         let now = self.begin_burst_input(now);
-        self.serve(Reply { link, id, turn }, body, now);
+        self.serve(Reply { link, id, seq }, body, now);
         self.carry_out_effects(now);
     }
 
@@ -76,7 +74,7 @@ mod tests {
     use std::time::Duration;
 
     use mutirao_state_machine::{Command, Config, Identity, Outcome, Output, QueueConfig, Run, WorkerConfig};
-    use mutirao_wire::{Durability, Json, RequestId, Role, ServerId, ServiceName, ServiceOffer, Submit, Turn};
+    use mutirao_wire::{Durability, Json, RequestId, RequestSeq, Role, ServerId, ServiceName, ServiceOffer, Submit};
     use proptest::prelude::*;
 
     use super::*;
@@ -242,7 +240,7 @@ mod tests {
                     give(&mut master, Input::Command(Command::Stop), now);
                 }
                 let message = Message { id: RequestId::new(format!("load-{step}")), body: Body::Load };
-                give(&mut master, Input::Request { link: CLIENT, turn: Turn::ANY, message }, now);
+                give(&mut master, Input::Request { link: CLIENT, seq: RequestSeq::ANY, message }, now);
                 answers.extend(outputs(&mut master).into_iter().filter(|it| matches!(it, Output::Answer { .. })));
             }
             answers

@@ -419,7 +419,7 @@ mod tests {
 
     #[test]
     fn a_bare_redirect_names_this_node_until_a_peer_is_better() {
-        let ask = |fixture: &mut MasterWithPeer| match answer(&fixture.ask(Body::WhereTo { hops: 0 })) {
+        let ask = |fixture: &mut MasterWithPeer| match answer(&fixture.ask(Body::RedirectQuestion { hops: 0 })) {
             Body::Redirect(redirect) => (redirect.target.to_string(), redirect.hops),
             other => panic!("{other:?}"),
         };
@@ -440,7 +440,7 @@ mod tests {
         fixture.node.handle(Input::Tick, fixture.now);
         assert!(fixture.node.load().load.saturated);
         while fixture.node.poll_output().is_some() {}
-        let outputs = fixture.ask(Body::WhereTo { hops: 0 });
+        let outputs = fixture.ask(Body::RedirectQuestion { hops: 0 });
         assert!(matches!(answer(&outputs), Body::Redirect(redirect) if redirect.hops == 1), "whatever the peer's CPU");
         fixture.now = at(5000);
         assert!(matches!(answer(&fixture.ask(submit(true))), Body::JobAnswer(_)), "not for five seconds yet");

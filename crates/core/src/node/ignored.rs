@@ -123,7 +123,7 @@ mod tests {
         };
         let refusal = Some(Box::new(refused(None)));
         let line = "{..}".to_owned();
-        node.handle(Input::Ignored { link, turn: None, why: "a number is none", line, refusal }, Time::ZERO);
+        node.handle(Input::Ignored { link, seq: None, why: "a number is none", line, refusal }, Time::ZERO);
         let mut sent = Vec::new();
         let mut log = Vec::new();
         while let Some(output) = node.poll_output() {

@@ -38,7 +38,7 @@ impl Node {
     pub(super) fn on_service_call(&mut self, ServiceCall { run, id, call }: ServiceCall, now: Time) {
         self.settle(now);
         let now = self.begin_input(now);
-        let reply = Reply { link: SERVICES_LINK, id: Some(id), turn: None };
+        let reply = Reply { link: SERVICES_LINK, id: Some(id), seq: None };
         let origin = self.origin_of(run).cloned();
         let call = InnerCall::new(call, self.depth_of(run) + 1, origin);
         if self.own.stopped {

@@ -9,12 +9,12 @@ use mutirao_scheduler::InputContent;
 #[cfg(doc)]
 use mutirao_state_machine::Output;
 use mutirao_state_machine::processes::ProcessEvent;
-use mutirao_state_machine::{Command, FilePush, LinkId, LoadSample, LogTicket, Outcome, RunId, Ticket};
+use mutirao_state_machine::{Command, FilePush, GroupWriteSeq, LinkId, LoadSample, Outcome, RunId, WriteSeq};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::course::Envelope;
 use mutirao_wire::gossip::{Packet, WebServer};
 use mutirao_wire::{
-    Address, Attempt, AttemptProgress, Datagram, ErrorAnswer, Message, RequestId, ServiceOffer, Stream, Turn,
+    Address, Attempt, AttemptProgress, Datagram, ErrorAnswer, Message, RequestId, RequestSeq, ServiceOffer, Stream,
 };
 use mutirao_worker::{LendingBlock, WorkerAdjustment};
 
@@ -59,12 +59,12 @@ pub enum Input {
         message: Message,
     },
     /// A request arrived. It must be completed by exactly one [`Output::Answer`] with the same sequence number
-    /// (`turn`), possibly much later.
+    /// (`seq`), possibly much later.
     Request {
         /// The connection.
         link: LinkId,
         /// The request's sequence number, which the answer must carry.
-        turn: Turn,
+        seq: RequestSeq,
         /// The message.
         message: Message,
     },
@@ -82,7 +82,7 @@ pub enum Input {
         /// The connection.
         link: LinkId,
         /// The sequence number with which to send `refusal`, as in [`Input::Request`].
-        turn: Option<Turn>,
+        seq: Option<RequestSeq>,
         /// Why the line is ignored.
         why: &'static str,
         /// The beginning of the line, for the log.
@@ -107,22 +107,22 @@ pub enum Input {
     /// reported as failed.
     Written {
         /// The last durable write.
-        through: Ticket,
+        through: WriteSeq,
     },
     /// All job store writes from `from` to `through` failed. The core rejects any new jobs that they were to store, and
     /// retries the other writes later.
     WriteFailed {
         /// The first failed write.
-        from: Ticket,
+        from: WriteSeq,
         /// The last failed write.
-        through: Ticket,
+        through: WriteSeq,
         /// The human-readable reason.
         reason: String,
     },
     /// Every [`Output::WriteGroup`] up to the sequence number `through` is durable.
     GroupWritten {
         /// The last durable write.
-        through: LogTicket,
+        through: GroupWriteSeq,
     },
     /// The group's state cannot be written to disk. The event loop keeps retrying and reports no write as durable
     /// meanwhile, so this node neither votes nor acknowledges entries. Sent once when the failure begins and once when
@@ -257,7 +257,7 @@ pub struct ForbiddenRequest {
     /// The link on which the request arrived.
     pub link: LinkId,
     /// The request's sequence number on its link, as in [`Input::Request`].
-    pub turn: Option<Turn>,
+    pub seq: Option<RequestSeq>,
     /// The request's `ID`, to be echoed in the refusal.
     pub id: Option<RequestId>,
     /// The envelope of the refused request.

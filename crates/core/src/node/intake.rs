@@ -33,7 +33,7 @@ impl IntakeState {
     #[inline]
     pub(super) fn with_default_replication(&self, options: Option<&JobOptions>) -> Option<JobOptions> {
         let applies = self.replicates_by_default && options.is_none_or(|options| options.copies.is_none());
-        applies.then(|| mutirao_wire::literal!(JobOptions { copies: Some(2), ..options.cloned().unwrap_or_default() }))
+        applies.then(|| JobOptions { copies: Some(2), ..options.cloned().unwrap_or_default() })
     }
 }
 

@@ -183,10 +183,10 @@ impl Core {
         }
     }
 
-    fn refuse(&mut self, ForbiddenRequest { link, turn, id, request, error }: ForbiddenRequest) {
+    fn refuse(&mut self, ForbiddenRequest { link, seq, id, request, error }: ForbiddenRequest) {
         let message = self.node.dialects().refuse_envelope(&request, &error).map(|body| Message { id, body });
-        let output = match turn {
-            Some(turn) => Some(Output::Answer { link, turn, message }),
+        let output = match seq {
+            Some(seq) => Some(Output::Answer { link, seq, message }),
             None => message.map(|message| Output::Send { link, message }),
         };
         self.extra_outputs.extend(output);

@@ -545,8 +545,8 @@ mod tests {
             while let Some(due) = node.deadline().filter(|due| *due <= until) {
                 node.handle(Input::Tick, due);
                 while let Some(output) = node.poll_output() {
-                    if let Output::WriteGroup { ticket, .. } = output {
-                        node.handle(Input::GroupWritten { through: ticket }, due);
+                    if let Output::WriteGroup { seq, .. } = output {
+                        node.handle(Input::GroupWritten { through: seq }, due);
                     }
                 }
             }

@@ -368,10 +368,10 @@ impl Node {
                 }
             }
             Input::Message { link, message } => self.route_message(link, message, now),
-            Input::Request { link, turn, message } => {
-                self.outbox.links.begin_request(link, Some(turn));
+            Input::Request { link, seq, message } => {
+                self.outbox.links.begin_request(link, Some(seq));
                 self.route_message(link, message, now);
-                self.outbox.release_turn();
+                self.outbox.release_request();
             }
             Input::Stray { link, line, wrong: Some(why) } if self.outgoing.owns_link(link) => {
                 self.lending().fail_outgoing(link, &format!("its answer cannot be read: {why}: `{line}`"), now);
@@ -380,10 +380,10 @@ impl Node {
                 Some(worker) if worker.is_session(link) => worker.on_unknown_line(now),
                 _ => self.registry.on_stray_line(link, &line, now),
             },
-            Input::Ignored { link, turn, why, line, refusal } => {
-                self.outbox.links.begin_request(link, turn);
+            Input::Ignored { link, seq, why, line, refusal } => {
+                self.outbox.links.begin_request(link, seq);
                 self.unreadable_lines().ignore(link, why, &line, refusal, now);
-                self.outbox.release_turn();
+                self.outbox.release_request();
             }
             Input::HeartbeatsAnswered { count } => {
                 self.outbox.heartbeats = self.outbox.heartbeats.saturating_add(count)

@@ -13,8 +13,8 @@ use mutirao_state_machine::{Config, LinkId, LogLevel, Outbox, Output, StateMachi
 use mutirao_wire::facts::EventDetail;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Address, Body, ErrorAnswer, ErrorCode, Event, EventKind, HistoryKind, JobId, LoanId, Message, RequestId, ServerId,
-    Turn,
+    Address, Body, ErrorAnswer, ErrorCode, Event, EventKind, HistoryKind, JobId, LoanId, Message, RequestId,
+    RequestSeq, ServerId,
 };
 
 use super::log_limiter::LogLimiter;
@@ -67,9 +67,9 @@ impl NodeOutbox {
     pub(super) fn reply(&mut self, reply: &Reply, mut body: Body) {
         let link = reply.link;
         let id = reply.id.clone();
-        if let Some(turn) = reply.turn {
+        if let Some(seq) = reply.seq {
             self.translate(link, &mut body);
-            self.outputs.push_back(Output::Answer { link, turn, message: Some(Message { id, body }) });
+            self.outputs.push_back(Output::Answer { link, seq, message: Some(Message { id, body }) });
         } else if let Some(body) = self.resume(reply, Some(body)) {
             self.send(link, Message { id, body });
         }
@@ -81,16 +81,16 @@ impl NodeOutbox {
     }
 
     /// If the request just handled was not answered, releases its position in the link's response order.
-    pub(super) fn release_turn(&mut self) {
-        if let Some((link, turn)) = self.links.take_unanswered() {
-            self.outputs.push_back(Output::Answer { link, turn, message: None });
+    pub(super) fn release_request(&mut self) {
+        if let Some((link, seq)) = self.links.take_unanswered() {
+            self.outputs.push_back(Output::Answer { link, seq, message: None });
         }
     }
 
     /// Drops a request without an answer, so that later answers on the link can be sent.
     pub(super) fn skip_answer(&mut self, reply: &Reply) {
-        if let Some(turn) = reply.turn {
-            self.outputs.push_back(Output::Answer { link: reply.link, turn, message: None });
+        if let Some(seq) = reply.seq {
+            self.outputs.push_back(Output::Answer { link: reply.link, seq, message: None });
         } else {
             self.resume(reply, None);
         }
@@ -99,9 +99,9 @@ impl NodeOutbox {
     /// Allows later requests on the same link to be answered before this one.
     #[inline]
     pub(super) fn postpone(&mut self, reply: &mut Reply) {
-        if let Some(turn) = reply.turn.filter(|turn| *turn != Turn::ANY) {
-            self.outputs.push_back(Output::Postpone { link: reply.link, turn });
-            reply.turn = Some(Turn::ANY);
+        if let Some(seq) = reply.seq.filter(|seq| *seq != RequestSeq::ANY) {
+            self.outputs.push_back(Output::Postpone { link: reply.link, seq });
+            reply.seq = Some(RequestSeq::ANY);
         }
     }
 
@@ -172,7 +172,7 @@ impl NodeOutbox {
     /// be unique.
     pub(super) fn suspend(&mut self, link: LinkId, id: RequestId, pending: PendingCourseRequest) -> Reply {
         self.suspended.insert((link, id.clone()), pending);
-        Reply { link, id: Some(id), turn: None }
+        Reply { link, id: Some(id), seq: None }
     }
 
     /// Intercepts the answer to a reply handle from [`NodeOutbox::suspend`]. Returns any other answer unchanged.

@@ -104,7 +104,7 @@ impl Node {
             Body::LoanAction(ref action) if matches!(**action, LoanAction::Record(_) | LoanAction::Adopt { .. }) => {
                 self.group_handler().on_group_message(link, id, body, now);
             }
-            Body::Fleet(_) | Body::FleetChange(_) | Body::FleetLogs(_) | Body::FleetSync(_) if !link.is_outbound() => {
+            Body::Apps(_) | Body::AppChange(_) | Body::AppLogs(_) | Body::AppSync(_) if !link.is_outbound() => {
                 self.group_handler().on_app_request(link, id, body, now)
             }
             Body::Version1(line) => self.dialects().on_version1_line(link, &line, now),
@@ -161,7 +161,7 @@ impl Node {
         if has_apps && self.farm.native_on(link).is_some() {
             // Flush the farm's effects first, so that the worker gets the answer to its ALIVE before this request.
             self.carry_out_farm(now);
-            self.outbox.send(link, Message::plain(Body::FleetOrders(Box::default())));
+            self.outbox.send(link, Message::plain(Body::AppOrders(Box::default())));
         }
     }
 
@@ -215,8 +215,7 @@ impl Node {
                 self.outbox.skip_answer(&reply);
             }
             Body::Calls => self.call_handler().list_instances(&reply),
-            // `WhereTo` is the published name of a REDIRECT request.
-            Body::WhereTo { hops } => self.call_handler().on_redirect(&reply, hops),
+            Body::RedirectQuestion { hops } => self.call_handler().on_redirect(&reply, hops),
             Body::Workers { after } => self.status_reporter().workers(&reply, after.as_ref(), now),
             Body::Query { user } => self.submit(reply, query_job(&user), None, now),
             Body::History(query) => self.history_handler().search(reply, *query, now),
@@ -285,9 +284,9 @@ impl Node {
             | Body::Settings(_)
             | Body::LeaseQuestion { .. }
             | Body::Lease(_)
-            | Body::Fleet(_)
-            | Body::FleetChange(_)
-            | Body::FleetLogs(_)
+            | Body::Apps(_)
+            | Body::AppChange(_)
+            | Body::AppLogs(_)
             | Body::Course(_)
             | Body::BatchChange(_)
             | Body::Publish(_)
@@ -314,7 +313,7 @@ impl Node {
             Body::Workers { .. } | Body::Stats | Body::Failing(_) | Body::History(_) | Body::Totals(_) => is_worker(),
             Body::Guests(_) | Body::Accounting(_) => is_worker(),
             Body::Call(_) | Body::Gossip(_) => stops(),
-            Body::Why(_) | Body::Publish(_) | Body::Read(_) | Body::FleetChange(_) | Body::FleetLogs(_) => None,
+            Body::Why(_) | Body::Publish(_) | Body::Read(_) | Body::AppChange(_) | Body::AppLogs(_) => None,
             Body::Course(_) => None,
             cluster_request!() | node_message!() | job_listing!() | plain_answer!() => None,
         }

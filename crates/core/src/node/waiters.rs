@@ -285,7 +285,7 @@ mod tests {
     use super::*;
 
     fn waiter(link: u64, until: WaitUntil) -> Waiter {
-        let reply = Reply { link: LinkId(link), id: None, turn: None };
+        let reply = Reply { link: LinkId(link), id: None, seq: None };
         Waiter {
             reply,
             task: JobTask::Result,

@@ -21,7 +21,7 @@ fn request() -> Call {
 }
 
 fn reply(link: u64) -> Reply {
-    Reply { link: LinkId(link), id: RequestId::new("a"), turn: None }
+    Reply { link: LinkId(link), id: RequestId::new("a"), seq: None }
 }
 
 fn peers(names: &[&str], idempotent: bool) -> Vec<CallCandidate> {

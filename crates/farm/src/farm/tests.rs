@@ -17,8 +17,8 @@ use mutirao_state_machine::{Config, Identity, LinkId, Outcome, Output, StateMach
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Attempt, Body, EventKind, JobId, JobOrder, Json, Message, NativeWorker, ServerId, ServiceName, ServiceOffer, Turn,
-    Watch, WorkerAlive, WorkerState, WorkerStatus, WorkerView, WorkerWelcome,
+    Attempt, Body, EventKind, JobId, JobOrder, Json, Message, NativeWorker, RequestSeq, ServerId, ServiceName,
+    ServiceOffer, Watch, WorkerAlive, WorkerState, WorkerStatus, WorkerView, WorkerWelcome,
 };
 
 use super::{Farm, FarmEffect, FarmNotice, FinishedAttempt, WorkerKey};
@@ -62,7 +62,7 @@ fn query(user: &str) -> Body {
 struct FarmHarness {
     farm: Farm,
     now: Time,
-    turn: u64,
+    seq: u64,
     /// The master that native workers report having last worked for.
     last_master: Option<mutirao_wire::RequestId>,
     /// The protocol number that native workers report.
@@ -86,15 +86,15 @@ impl FarmHarness {
             last_master,
             protocol,
             now: Time::ZERO,
-            turn: 0,
+            seq: 0,
             pending_replies: SortedSet::new(),
             ended: None,
         }
     }
 
     fn reply(&mut self, link: u64) -> Reply {
-        self.turn += 1;
-        let reply = Reply { link: LinkId(link), id: None, turn: Turn::new(self.turn) };
+        self.seq += 1;
+        let reply = Reply { link: LinkId(link), id: None, seq: RequestSeq::new(self.seq) };
         self.pending_replies.insert(reply.clone());
         reply
     }
@@ -160,8 +160,8 @@ impl FarmHarness {
     }
 
     fn native(&mut self, link: u64, worker: &str, slots: u32, services: &[&str], jobs: &[Attempt]) -> Vec<FarmEffect> {
-        let reply = Reply { link: LinkId(link), id: self.last_master.clone(), turn: Turn::new(self.turn + 1) };
-        self.turn += 1;
+        let reply = Reply { link: LinkId(link), id: self.last_master.clone(), seq: RequestSeq::new(self.seq + 1) };
+        self.seq += 1;
         self.pending_replies.insert(reply.clone());
         let services = services.iter().map(|text| offer(text)).collect();
         let reported = NativeWorker {

@@ -10,7 +10,7 @@ use mutirao_wire::apps::{
     Spec,
 };
 use mutirao_wire::files::APP_SET_PREFIX;
-use mutirao_wire::{AppName, ErrorCode, Needs, literal};
+use mutirao_wire::{AppName, ErrorCode, Needs};
 
 use crate::ledger::LedgerApps;
 
@@ -30,10 +30,10 @@ pub(crate) fn apply_change(apps: &LedgerApps, change: &AppChange) -> Result<AppR
     let existing = |record: Option<&AppRecord>| record.cloned().ok_or_else(|| not_found(name));
     let (request, base) = match change {
         AppChange::Scale { copies, .. } => {
-            return Ok(literal!(AppRecord { copies: *copies, ..existing(running)? }));
+            return Ok(AppRecord { copies: *copies, ..existing(running)? });
         }
         AppChange::Stop { .. } => {
-            return Ok(literal!(AppRecord { copies: 0, stopped: true, ..existing(stored)? }));
+            return Ok(AppRecord { copies: 0, stopped: true, ..existing(stored)? });
         }
         AppChange::Update(request) => (request, Some(existing(running)?)),
         AppChange::Run(request) | AppChange::Apply(request) => (request, None),
@@ -52,7 +52,7 @@ pub(crate) fn apply_change(apps: &LedgerApps, change: &AppChange) -> Result<AppR
         // Only a request that is not an update (`base` is `None`) keeps the current revision. An explicit update
         // restarts the processes even if the spec is unchanged, because the program's files may have changed.
         Some(old) if old.current.spec == spec && base.is_none() => {
-            return Ok(literal!(AppRecord { copies, ..old.clone() }));
+            return Ok(AppRecord { copies, ..old.clone() });
         }
         Some(_) if matches!(change, AppChange::Run(_)) => {
             let detail = format!("app `{name}` is already running with other settings; add --update to change them");
@@ -70,21 +70,14 @@ pub(crate) fn apply_change(apps: &LedgerApps, change: &AppChange) -> Result<AppR
         None => None,
     };
     let last = stored.map_or(0, |record| record.last).saturating_add(1);
-    Ok(literal!(AppRecord {
-        copies,
-        stopped: false,
-        last,
-        note: None,
-        current: literal!(Revision { number: last, spec }),
-        fallback
-    }))
+    Ok(AppRecord { copies, stopped: false, last, note: None, current: Revision { number: last, spec }, fallback })
 }
 
 /// Builds the spec for a request. Omitted settings come from `base`, or take their defaults.
 fn build_spec(request: &Declaration, base: Option<&Spec>) -> Result<Spec, String> {
     let text = |new: &Option<String>, old: Option<&String>| new.as_ref().or(old).filter(|it| !it.is_empty()).cloned();
     request.env.iter().try_for_each(|env| env.check_names()).map_err(|why| format!("ENV: {why}"))?;
-    Ok(literal!(Spec {
+    Ok(Spec {
         command: request.command.as_ref().or(base.map(|it| &it.command)).cloned().unwrap_or_default(),
         dir: text(&request.dir, base.and_then(|it| it.dir.as_ref())),
         health: text(&request.health, base.and_then(|it| it.health.as_ref())),
@@ -98,7 +91,7 @@ fn build_spec(request: &Declaration, base: Option<&Spec>) -> Result<Spec, String
         input: text(&request.input, base.and_then(|it| it.input.as_ref())),
         open: request.open || base.is_some_and(|it| it.open),
         env: request.env.as_ref().or(base.map(|it| &it.env)).cloned().unwrap_or_default(),
-    }))
+    })
 }
 
 /// The memory and named resources that each instance needs, after applying a request to `base`.

@@ -9,8 +9,8 @@
 use std::collections::VecDeque;
 
 use mutirao_sorted::{SliceOrder, SortedMap};
+use mutirao_wire::AppName;
 use mutirao_wire::apps::LogLine;
-use mutirao_wire::{AppName, literal};
 
 /// Maximum total size of the log lines in one worker report. The rest of the message is reserved for instance states.
 pub(super) const BATCH_BYTES: usize = 24 << 10;
@@ -57,7 +57,7 @@ impl AppLogBuffer {
     pub(super) fn push(&mut self, mut line: LogLine, missed: u64) {
         // An oversized line would block all later ones. Only a third-party worker can send one.
         if size_of(&line) > BATCH_BYTES {
-            line = literal!(LogLine { text: "[a line is too long]".to_owned(), ..line });
+            line = LogLine { text: "[a line is too long]".to_owned(), ..line };
         }
         let stream = self.streams.entry((line.name.clone(), line.session, line.index)).or_default();
         if line.nth == 0 {
@@ -124,7 +124,7 @@ mod tests {
 
     fn print(log: &mut AppLogBuffer, index: u32, text: &str) {
         let seq = log.last + 1;
-        log.push(literal!(LogLine { name: AppName::run(), index, session: 1, seq, nth: 0, text: text.into() }), 0);
+        log.push(LogLine { name: AppName::run(), index, session: 1, seq, nth: 0, text: text.into() }, 0);
         log.trim(MAX_BYTES);
     }
 

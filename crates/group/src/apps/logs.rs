@@ -7,7 +7,7 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{AppLines, AppLogs, AppOrders, AppSync, MAX_APPS};
 use mutirao_wire::time::Time;
-use mutirao_wire::{AppName, ServerId, literal};
+use mutirao_wire::{AppName, ServerId};
 
 use super::log_buffer::{AppLogBuffer, BATCH_BYTES, size_of};
 use crate::ledger::Ledger;
@@ -117,6 +117,6 @@ impl LeaderLogs {
         let lacks_worker =
             || ledger.instances().any(|instance| instance.app == query.name && has_not_reported(instance.worker()));
         let collecting = !more && (self.collects_until.is_some_and(|until| now < until) || lacks_worker());
-        literal!(AppLines { term, through, more, collecting, lines })
+        AppLines { term, through, more, collecting, lines }
     }
 }

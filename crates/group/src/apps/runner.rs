@@ -24,7 +24,7 @@ use mutirao_wire::apps::{AppOrders, AppSync, InstanceReport, InstanceState, LogL
 use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::{ResourceGrant, WorkerResources};
 use mutirao_wire::time::{self, Seconds, Time};
-use mutirao_wire::{Address, Body, Message, Needs, RequestId, literal};
+use mutirao_wire::{Address, Body, Message, Needs, RequestId};
 
 use super::log_buffer::{AppLogBuffer, BATCH_BYTES};
 use super::{UNLIST_DELAY, WorkerIncarnation};
@@ -143,7 +143,7 @@ impl InstanceRunner {
         for_anybody: bool,
     ) -> InstanceRunner {
         InstanceRunner {
-            report_template: literal!(AppSync {
+            report_template: AppSync {
                 session: session.number,
                 follows: session.follows.clone(),
                 machine: Some(session.machine),
@@ -159,7 +159,7 @@ impl InstanceRunner {
                 instances: Vec::new(),
                 logged: 0,
                 lines: Vec::new(),
-            }),
+            },
             link: None,
             report_interval: FIRST_REPORT_INTERVAL,
             report_at: Time::ZERO,
@@ -276,12 +276,11 @@ impl InstanceRunner {
             self.sent.pop_front();
         }
         self.sent.push_back((id.clone(), now));
-        let report = |it: &LocalInstance| literal!(InstanceReport { age: now.since(it.since), ..it.report.clone() });
+        let report = |it: &LocalInstance| InstanceReport { age: now.since(it.since), ..it.report.clone() };
         let instances = self.instances.values().map(report).collect();
         let lines = self.log.after(self.report_template.logged, BATCH_BYTES).0;
         let answered = self.answered_at.map(|at| now.since(at));
-        let body =
-            Body::FleetSync(Box::new(literal!(AppSync { answered, instances, lines, ..self.report_template.clone() })));
+        let body = Body::AppSync(Box::new(AppSync { answered, instances, lines, ..self.report_template.clone() }));
         self.out.send(link, Message { id: Some(id), body });
     }
 
@@ -313,7 +312,7 @@ impl InstanceRunner {
                 instance.deadlines = if instance.keeps_running() { KillDeadlines::NONE } else { deadlines };
                 self.processes.extend(guarded.map(|process| (process, ProcessCommand::Extend(deadlines))));
             } else if stop || (order.spec.is_some() && now < deadlines.term_at) {
-                let report = literal!(InstanceReport { fence, state: Backoff, ..InstanceReport::default() });
+                let report = InstanceReport { fence, state: Backoff, ..InstanceReport::default() };
                 let deadlines =
                     if order.spec.as_ref().is_some_and(|it| it.keep_running) { KillDeadlines::NONE } else { deadlines };
                 let instance = LocalInstance {
@@ -431,7 +430,7 @@ impl InstanceRunner {
         let name = order.name.clone();
         let session = self.report_template.session;
         let seq = self.log.last + 1;
-        self.log.push(literal!(LogLine { name, index: order.index, session, seq, nth: 0, text }), 0);
+        self.log.push(LogLine { name, index: order.index, session, seq, nth: 0, text }, 0);
         self.log.trim(MAX_LOG_BYTES);
     }
 

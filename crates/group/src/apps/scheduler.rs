@@ -12,7 +12,7 @@ use std::time::Duration;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::apps::{AppOrders, AppRecord, AppSync, Endpoint, InstanceReport, InstanceState, Order};
 use mutirao_wire::time::Time;
-use mutirao_wire::{AppName, Command, MAX_QUOTE, literal, quote};
+use mutirao_wire::{AppName, Command, MAX_QUOTE, quote};
 
 use super::UNLIST_DELAY;
 use super::placement::InstancePlacement;
@@ -105,11 +105,11 @@ impl AppScheduler {
             let spec = spec.filter(|_| is_new && !stop && specs < MAX_SPECS_PER_ANSWER).cloned();
             specs += usize::from(spec.is_some());
             let InstanceLease { app: name, index, revision, fence, ttl: lease, .. } = instance;
-            orders.push(literal!(Order { name, index, revision, fence, lease, stop, spec, ticket: None }));
+            orders.push(Order { name, index, revision, fence, lease, stop, spec, ticket: None });
         }
         self.place_after.get_or_insert(now + next + PLAN_INTERVAL);
         self.record_report(holder, sync, silent_at, now);
-        literal!(AppOrders { next, orders, ..AppOrders::default() })
+        AppOrders { next, orders, ..AppOrders::default() }
     }
 
     fn record_report(&mut self, holder: String, sync: AppSync, silent_at: Time, now: Time) {
@@ -255,12 +255,12 @@ impl AppScheduler {
             let why = quote(report.reason.as_deref().unwrap_or("failed for an unknown reason"), MAX_QUOTE);
             let note = format!("revision {} was rolled back: instance {}: {why}", instance.revision, instance.index);
             let current = fallback.clone();
-            return Some(Some(literal!(AppRecord { current, fallback: None, note: Some(note), ..record.clone() })));
+            return Some(Some(AppRecord { current, fallback: None, note: Some(note), ..record.clone() }));
         }
         let is_replaced = |index| new().any(|instance| instance.index == index && self.is_steady(instance));
         // An instance that no worker can take does not block an update that has succeeded for the other instances.
         let is_done = (0..record.copies).all(|index| is_replaced(index) || (new().count() > 0 && fits_nowhere(index)));
-        is_done.then(|| Some(literal!(AppRecord { fallback: None, ..record.clone() })))
+        is_done.then(|| Some(AppRecord { fallback: None, ..record.clone() }))
     }
 
     /// Updates an app's ready list, and schedules the stop of instances that were removed from it.
@@ -283,9 +283,7 @@ impl AppScheduler {
             ready.extend(match self.report_of(instance) {
                 None => entry.cloned(),
                 Some(report) if report.state != InstanceState::Ready => None,
-                Some(report) => {
-                    report.address.clone().map(|address| literal!(Endpoint { fence: instance.fence, address }))
-                }
+                Some(report) => report.address.clone().map(|address| Endpoint { fence: instance.fence, address }),
             });
         }
         (ready != listed).then(|| LedgerApps::set_ready(name, ready))

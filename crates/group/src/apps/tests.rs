@@ -8,7 +8,7 @@ use mutirao_wire::apps::{AppView, AppsQuery, InstanceState};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::{ResourceGrant, WorkerResources};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, Command, LedgerEntry, LedgerItem, ServerId, decode, literal};
+use mutirao_wire::{Body, Command, LedgerEntry, LedgerItem, ServerId, decode};
 
 use super::{AppScheduler, InstanceRunner, WorkerIncarnation, changes};
 use crate::ledger::tests::TestLedger;
@@ -83,7 +83,7 @@ impl AppTestCluster {
 
     fn change(&mut self, fields: &str) {
         let line = format!(r#"{{"TASK":"FLEET","NAME":"web",{fields}}}"#);
-        let Body::FleetChange(change) = decode(line.as_bytes()).unwrap().body else { panic!("{line}") };
+        let Body::AppChange(change) = decode(line.as_bytes()).unwrap().body else { panic!("{line}") };
         let record = changes::apply_change(self.ledger.apps(), &change).unwrap();
         self.commit(LedgerApps::set_record(change.name(), Some(&record)));
     }
@@ -131,7 +131,7 @@ impl AppTestCluster {
         runner.tick(*now);
         while let Some(effect) = runner.poll_effect() {
             let Effect::Output(Output::Send { message, .. }) = effect else { continue };
-            let (Body::FleetSync(sync), false) = (message.body, *is_partitioned) else { continue };
+            let (Body::AppSync(sync), false) = (message.body, *is_partitioned) else { continue };
             let orders = scheduler.on_report(*sync, ledger, |it| clock.renew(&it.lease, it.grant, *now).is_ok(), *now);
             runner.on_orders(&message.id.unwrap(), orders, *now);
         }
@@ -173,7 +173,7 @@ impl AppTestCluster {
     }
 
     fn view(&self) -> AppView {
-        let query = literal!(AppsQuery { name: None, after: None });
+        let query = AppsQuery { name: None, after: None };
         self.scheduler.view(&query, &self.ledger, self.now).services.remove(0)
     }
 

@@ -1,9 +1,9 @@
 //! The leader's view of the apps for users, which explains the state of each instance.
 
 use mutirao_sorted::SliceOrder;
+use mutirao_wire::AppName;
 use mutirao_wire::apps::{AppRecord, AppView, AppsAnswer, AppsQuery, InstanceReport, InstanceState, InstanceView};
 use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{AppName, literal};
 
 use super::placement::{InstancePlacement, PlacementRequest};
 use super::scheduler::AppScheduler;
@@ -37,19 +37,19 @@ impl AppScheduler {
                 (0..wanted).filter(|index| !instances().any(|it| it.index == *index && it.revision == revision))
             {
                 let old = instances().find(|instance| instance.index == index);
-                let report = literal!(InstanceReport { reason: obstacle(old), ..InstanceReport::default() });
+                let report = InstanceReport { reason: obstacle(old), ..InstanceReport::default() };
                 // An instance that is merely waiting for its turn to be updated needs no extra row.
                 if old.is_some() && report.reason.is_none() {
                     continue;
                 }
-                views.push(literal!(InstanceView { index, revision, worker: None, report }));
+                views.push(InstanceView { index, revision, worker: None, report });
             }
             views.order_by_key(|view| (view.index, view.report.fence));
             let is_good = |it: &InstanceView| it.report.state == InstanceState::Ready && it.revision == revision;
             let counts = [views.len(), ledger.apps().ready(name).len()];
             let settled = !record.stopped && !updating && counts == [wanted as usize; 2] && views.iter().all(is_good);
             views.truncate(MAX_SHOWN_INSTANCES);
-            literal!(AppView {
+            AppView {
                 name: name.clone(),
                 copies: wanted,
                 revision,
@@ -58,17 +58,17 @@ impl AppScheduler {
                 note: record.note.clone(),
                 warning: self.warning(&instances().collect::<Vec<_>>()).filter(|_| wanted > 1),
                 instances: views,
-            })
+            }
         };
         let records = ledger.apps().records.iter().filter(|(name, _)| is_asked(name));
-        literal!(AppsAnswer { services: records.map(view).collect(), more: false })
+        AppsAnswer { services: records.map(view).collect(), more: false }
     }
 
     fn instance_view(&self, instance: &InstanceLease, record: &AppRecord, now: Time) -> InstanceView {
         let worker = self.workers.get(&instance.holder);
         let reported = self.report_of(instance).cloned();
-        let mut report = reported
-            .unwrap_or(literal!(InstanceReport { state: InstanceState::Starting, ..InstanceReport::default() }));
+        let mut report =
+            reported.unwrap_or(InstanceReport { state: InstanceState::Starting, ..InstanceReport::default() });
         report.fence = instance.fence;
         let moves = match self.lapsed.contains(&instance.fence) {
             true => {
@@ -95,7 +95,7 @@ impl AppScheduler {
         }
         let name =
             worker.map_or_else(|| instance.worker().chars().take(8).collect(), |worker| worker.sync.name.clone());
-        literal!(InstanceView { index: instance.index, revision: instance.revision, worker: Some(name), report })
+        InstanceView { index: instance.index, revision: instance.revision, worker: Some(name), report }
     }
 
     /// Warns if the instances of several indexes are all on one machine.

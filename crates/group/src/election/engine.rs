@@ -23,7 +23,7 @@ use super::outbox::AppendBatcher;
 use super::reads::PendingReads;
 use super::snapshots::{SnapshotReceiver, SnapshotSendStep, SnapshotSender};
 use super::validate::{MessageVerdict, invalid_sets, validate_change};
-use super::{LogTicket, RaftAction, RaftMessage, RaftRefusal, RaftStatus, RaftTiming};
+use super::{GroupWriteSeq, RaftAction, RaftMessage, RaftRefusal, RaftStatus, RaftTiming};
 
 /// Maximum number of bytes of entries in one APPEND, unless a single entry is longer.
 const APPEND_BYTES: u64 = 16 << 10;
@@ -36,7 +36,7 @@ const MAX_COMMIT_LAG: Duration = Duration::from_secs(1);
 pub(super) struct PendingReady {
     /// The number of the `raft::Ready` being written.
     pub(super) number: u64,
-    pub(super) ticket: LogTicket,
+    pub(super) seq: GroupWriteSeq,
     pub(super) peer_messages: Vec<RaftOutgoing>,
 }
 
@@ -67,8 +67,8 @@ pub(crate) struct RaftEngine {
     /// determines whose turn it is.
     pub(super) heartbeats_sent: usize,
     pub(super) leader_last_seen: Time,
-    pub(super) last_ticket: LogTicket,
-    pub(super) written: LogTicket,
+    pub(super) last_seq: GroupWriteSeq,
+    pub(super) written: GroupWriteSeq,
     pub(super) waiting: VecDeque<PendingReady>,
     /// The payloads of entries that were passed to `raft` but are not in the log yet, by index and term.
     pub(super) stash: SortedMap<(u64, u64), LedgerItem>,
@@ -77,7 +77,7 @@ pub(crate) struct RaftEngine {
     /// The hard state (term, vote, commit index) of the last write.
     pub(super) saved_hard_state: (u64, u64, u64),
     /// The last write that changed the term or the vote.
-    pub(super) vote_ticket: LogTicket,
+    pub(super) vote_seq: GroupWriteSeq,
     /// When the in-memory commit index moved ahead of the persisted one, if it has.
     pub(super) commit_unsaved_since: Option<Time>,
     /// The last request for votes: whether it was a pre-vote, and its term.
@@ -111,7 +111,7 @@ impl fmt::Debug for RaftEngine {
 }
 
 impl RaftEngine {
-    /// Creates the engine from its stored state, all of which is durable. The first write gets `first_ticket`. The
+    /// Creates the engine from its stored state, all of which is durable. The first write gets `first_seq`. The
     /// caller must already have restored the ledger from the stored snapshot; [`RaftAction::Apply`] then delivers the
     /// committed entries after it. `seed` must differ at each start.
     ///
@@ -122,7 +122,7 @@ impl RaftEngine {
         stored: &StoredGroup,
         timing: RaftTiming,
         seed: u64,
-        first_ticket: LogTicket,
+        first_seq: GroupWriteSeq,
         now: Time,
     ) -> Result<RaftEngine, String> {
         let membership = stored.membership.as_ref().ok_or("the stored cluster state has no member list")?;
@@ -157,7 +157,7 @@ impl RaftEngine {
         let was_alone = is_alone(&members);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config, log, &logger).map_err(|error| error.to_string())?;
-        let before = LogTicket(first_ticket.0.saturating_sub(1));
+        let before = GroupWriteSeq(first_seq.0.saturating_sub(1));
         let mut engine = RaftEngine {
             me,
             group_id,
@@ -171,13 +171,13 @@ impl RaftEngine {
             next_heartbeat: now,
             heartbeats_sent: 0,
             leader_last_seen: now,
-            last_ticket: before,
+            last_seq: before,
             written: before,
             waiting: VecDeque::new(),
             stash: SortedMap::new(),
             stashed_text: None,
             saved_hard_state: (hard.term, hard.vote, hard.commit),
-            vote_ticket: before,
+            vote_seq: before,
             commit_unsaved_since: None,
             scanned_through: hard.commit,
             outbox: AppendBatcher::default(),
@@ -379,9 +379,9 @@ impl RaftEngine {
     }
 
     /// Records that all writes up to the ticket `through` are durable.
-    pub(crate) fn written(&mut self, through: LogTicket, now: Time) {
+    pub(crate) fn written(&mut self, through: GroupWriteSeq, now: Time) {
         self.observe(now);
-        self.written = self.written.max(through.min(self.last_ticket));
+        self.written = self.written.max(through.min(self.last_seq));
         self.settle();
     }
 
@@ -542,15 +542,15 @@ impl RaftEngine {
     }
 
     pub(super) fn write(&mut self, write: GroupWrite) {
-        self.last_ticket = LogTicket(self.last_ticket.0 + 1);
-        self.effects.push_back(RaftAction::Write { ticket: self.last_ticket, write });
+        self.last_seq = GroupWriteSeq(self.last_seq.0 + 1);
+        self.effects.push_back(RaftAction::Write { seq: self.last_seq, write });
     }
 
     pub(super) fn write_hard_state(&mut self, hard: HardState) {
         let vote = (hard.vote != 0).then_some(RaftId(hard.vote));
         self.write(GroupWrite::Vote { term: hard.term, vote, commit: hard.commit });
         if (hard.term, hard.vote) != (self.saved_hard_state.0, self.saved_hard_state.1) {
-            self.vote_ticket = self.last_ticket;
+            self.vote_seq = self.last_seq;
         }
         self.saved_hard_state = (hard.term, hard.vote, hard.commit);
         self.commit_unsaved_since = None;

@@ -33,7 +33,7 @@ impl RaftEngine {
 
     /// Whether this member's current term and vote are durable.
     pub(crate) fn is_vote_durable(&self) -> bool {
-        self.vote_ticket <= self.written
+        self.vote_seq <= self.written
     }
 
     /// Term and index of the last entry, committed or not.
@@ -75,8 +75,8 @@ impl RaftEngine {
         assert!(is_consistent, "the crate counts entries as applied once they are durable");
         assert!(raft.term >= log.last_term(), "no entry has a future term");
         assert!(self.stash.is_empty() && self.stashed_text.is_none(), "nothing is stashed between two calls");
-        assert!(self.waiting.iter().is_sorted_by_key(|waiting| waiting.ticket));
-        assert!(self.waiting.iter().all(|it| self.written < it.ticket && it.ticket <= self.last_ticket));
+        assert!(self.waiting.iter().is_sorted_by_key(|waiting| waiting.seq));
+        assert!(self.waiting.iter().all(|it| self.written < it.seq && it.seq <= self.last_seq));
         assert!(self.members.iter().is_sorted_by_key(|(since, _)| *since));
         assert_eq!(*self.current_members(), to_voter_sets(&raft.prs().conf().to_conf_state()));
         let leads = raft.state == StateRole::Leader;

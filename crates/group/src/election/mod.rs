@@ -34,7 +34,7 @@ mod validate;
 use std::time::Duration;
 
 pub(crate) use engine::RaftEngine;
-use mutirao_state_machine::{GroupWrite, LogTicket, Membership, StoredGroup};
+use mutirao_state_machine::{GroupWrite, GroupWriteSeq, Membership, StoredGroup};
 use mutirao_wire::{
     Agree, AgreeAnswer, Elect, ElectVote, Envelope, GroupId, GroupRole, LedgerEntry, RaftId, SnapshotHead, VoterSets,
 };
@@ -100,7 +100,7 @@ pub(crate) enum RaftAction {
     /// Send this message to a member. Delivery is best-effort, because the engine retries where needed.
     Send { to: RaftId, peer_message: RaftMessage },
     /// Persist this write, in ticket order, then call [`RaftEngine::written`].
-    Write { ticket: LogTicket, write: GroupWrite },
+    Write { seq: GroupWriteSeq, write: GroupWrite },
     /// This entry is committed: apply it to the ledger. Each index comes once, in ascending order.
     Apply(LedgerEntry),
     /// A leader has sent a snapshot. It replaces the whole ledger.

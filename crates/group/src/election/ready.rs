@@ -17,7 +17,7 @@ use super::{RaftAction, RaftMessage};
 impl RaftEngine {
     pub(super) fn take_ready_all(&mut self) {
         loop {
-            if self.waiting.front().is_some_and(|waiting| waiting.ticket <= self.written) {
+            if self.waiting.front().is_some_and(|waiting| waiting.seq <= self.written) {
                 let Some(waiting) = self.waiting.pop_front() else { break };
                 self.raw.on_persist_ready(waiting.number);
                 self.advance_applied();
@@ -34,7 +34,7 @@ impl RaftEngine {
 
     fn take_ready(&mut self) {
         let mut ready = self.raw.ready();
-        let before = self.last_ticket;
+        let before = self.last_seq;
         if !ready.snapshot().is_empty() {
             self.install(snapshot_head(ready.snapshot()));
         }
@@ -47,12 +47,12 @@ impl RaftEngine {
         if let Some(hard) = ready.hs().cloned() {
             let voted = (hard.term, hard.vote) != (self.saved_hard_state.0, self.saved_hard_state.1);
             let changed = self.commits_voter_change(hard.commit);
-            if voted || changed || self.last_ticket != before {
+            if voted || changed || self.last_seq != before {
                 self.write_hard_state(hard);
                 if changed {
                     // Hold back messages until this commit is durable here, so that a removed voter cannot learn of its
                     // removal earlier.
-                    self.vote_ticket = self.last_ticket;
+                    self.vote_seq = self.last_seq;
                 }
             } else if hard.commit != self.saved_hard_state.2 {
                 self.commit_unsaved_since = self.commit_unsaved_since.or(Some(self.now));
@@ -60,11 +60,11 @@ impl RaftEngine {
         }
         // A leader may send entries while it writes them, but only if its own vote is durable. Otherwise a single voter
         // that forgot its vote could lead twice in one term.
-        let at_once = self.vote_ticket <= self.written;
+        let at_once = self.vote_seq <= self.written;
         let immediate = self.peer_messages(ready.take_messages());
         let mut peer_messages = self.peer_messages(ready.take_persisted_messages());
         let number = ready.number();
-        let ticket = self.last_ticket;
+        let seq = self.last_seq;
         let committed = ready.take_committed_entries();
         let reads = ready.take_read_states();
         self.raw.advance_append_async(ready);
@@ -73,7 +73,7 @@ impl RaftEngine {
         } else {
             peer_messages.extend(immediate);
         }
-        self.waiting.push_back(PendingReady { number, ticket, peer_messages });
+        self.waiting.push_back(PendingReady { number, seq, peer_messages });
         for read in reads {
             self.reads.confirm(&read.request_ctx, read.index);
         }

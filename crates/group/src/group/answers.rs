@@ -49,7 +49,7 @@ impl ConsensusGroup {
                 }
             }
             (Body::Lease(request), _) => self.answer_current_lease(reply, &request.name),
-            (Body::FleetChange(change), _) => self.answer_app_change(reply, change, Vec::new()),
+            (Body::AppChange(change), _) => self.answer_app_change(reply, change, Vec::new()),
             (Body::LoanAction(action), _) => self.loan_done(reply, action, index),
             (Body::Members(action), ApplyResult::Admitted(raft_id)) => {
                 let (Some(active), MembersAction::Admit(_)) = (&self.active, &**action) else { return };

@@ -6,7 +6,7 @@ use mutirao_state_machine::LogLevel;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::apps::{AppChange, AppChanged};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, AppName, Body, Command, ErrorAnswer, ErrorCode, ServerId, literal};
+use mutirao_wire::{Address, AppName, Body, Command, ErrorAnswer, ErrorCode, ServerId};
 
 use super::GroupNotice;
 use super::pending::PendingRequest;
@@ -58,26 +58,26 @@ impl ConsensusGroup {
         let ledger = &active.ledger;
         let scheduler = &mut active.scheduler;
         let answer = match &pending.body {
-            Body::FleetSync(sync) => {
+            Body::AppSync(sync) => {
                 let renew = |instance: &InstanceLease| active.clock.renew(&instance.lease, instance.grant, now).is_ok();
                 let mut sync = (**sync).clone();
                 let receipt = active.logs.ingest(&mut sync, ledger, now);
                 active.incidents.on_report(&mut sync, ledger, now);
                 let mut orders = scheduler.on_report(sync, ledger, renew, now);
                 receipt.add_to(&mut orders);
-                Body::FleetOrders(Box::new(orders))
+                Body::AppOrders(Box::new(orders))
             }
-            Body::Fleet(query) => Body::FleetAnswer(Box::new(scheduler.view(query, ledger, now))),
-            Body::FleetLogs(query) if !ledger.apps().is_known(&query.name) => {
+            Body::Apps(query) => Body::AppsAnswer(Box::new(scheduler.view(query, ledger, now))),
+            Body::AppLogs(query) if !ledger.apps().is_known(&query.name) => {
                 let (code, detail) = not_found(&query.name);
                 Body::Error(Box::new(ErrorAnswer { retry: false, ..ErrorAnswer::new("FLEET", code, detail) }))
             }
-            Body::FleetLogs(query) => {
-                Body::FleetLines(Box::new(active.logs.lines(query, ledger, active.raft_status.term, now)))
+            Body::AppLogs(query) => {
+                Body::AppLines(Box::new(active.logs.lines(query, ledger, active.raft_status.term, now)))
             }
             // A change is computed from the app's record, so it must wait until earlier changes are applied.
-            Body::FleetChange(_) if ledger.index() < scheduler.proposed => return self.requests.hold(pending),
-            Body::FleetChange(change) => return self.change_app(&change.clone(), pending, now),
+            Body::AppChange(_) if ledger.index() < scheduler.proposed => return self.requests.hold(pending),
+            Body::AppChange(change) => return self.change_app(&change.clone(), pending, now),
             _ => return,
         };
         self.answer(pending.reply, answer);
@@ -105,7 +105,7 @@ impl ConsensusGroup {
 
     pub(super) fn answer_app_change(&mut self, reply: Reply, change: &AppChange, changes: Vec<String>) {
         let revision = self.apps().records.get(change.name()).map_or(0, |record| record.current.number);
-        self.answer(reply, Body::FleetChanged(Box::new(literal!(AppChanged { revision, changes, newer: true }))));
+        self.answer(reply, Body::AppChanged(Box::new(AppChanged { revision, changes, newer: true })));
     }
 
     /// Called when the app records change or this node becomes leader.

@@ -10,7 +10,7 @@ use mutirao_state_machine::masters::RegistryView;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Adoption, Body, Command, ErrorCode, LentWorker, LoanAction, LoanDone, LoanId, LoanRecord, Orphan,
-    ServerId, Turn,
+    RequestSeq, ServerId,
 };
 
 use super::pending::REQUEST_TIMEOUT;
@@ -21,7 +21,7 @@ impl ConsensusGroup {
     /// Sends this node's own request to the group. The answer is a [`super::GroupNotice::Answered`] with this `tag`,
     /// and comes within five seconds plus an election.
     pub fn ask(&mut self, tag: u64, action: LoanAction, now: Time) {
-        let reply = Reply { link: LinkId::OWN, id: None, turn: Turn::new(tag) };
+        let reply = Reply { link: LinkId::OWN, id: None, seq: RequestSeq::new(tag) };
         self.on_request(LinkId::OWN, reply, Body::LoanAction(Box::new(action)), now);
     }
 

@@ -339,7 +339,7 @@ mod tests {
     use super::*;
 
     fn pending_request(link: u64, until: u64) -> PendingRequest {
-        let reply = Reply { link: LinkId(link), id: None, turn: None };
+        let reply = Reply { link: LinkId(link), id: None, seq: None };
         let body = Body::LedgerQuestion;
         PendingRequest {
             reply,
@@ -432,7 +432,7 @@ mod tests {
         let mut leader = PendingRequests::default();
         let id = follower.forward(LinkId(1), PendingRequest { body: acquire(), ..pending_request(8, 40) }).unwrap();
         follower.forward(LinkId(1), pending_request(8, 40));
-        let reply = Reply { link: LinkId(2), id: Some(id.clone()), turn: None };
+        let reply = Reply { link: LinkId(2), id: Some(id.clone()), seq: None };
         let waits = PendingRequest { reply, body: acquire(), ..pending_request(2, 40) };
         leader.await_lease(waits.clone());
         let abandoned = follower.on_link_closed(LinkId(8)).abandoned;

@@ -16,11 +16,11 @@ pub(super) const MAX_CLIENT_LEASES: usize = MAX_LEASES - 2000;
 /// How many requests may already be pending before this one is refused. More important kinds have higher limits.
 pub(super) fn max_pending(request: &PendingRequest) -> usize {
     match (&request.body, request.lease()) {
-        (_, Some((_, LeaseAction::Acquire { .. }))) | (Body::LeaseQuestion { .. } | Body::Fleet(_), _) => MAX_WAITING,
+        (_, Some((_, LeaseAction::Acquire { .. }))) | (Body::LeaseQuestion { .. } | Body::Apps(_), _) => MAX_WAITING,
         (Body::Settings(query), _) if query.value.is_none() => MAX_WAITING,
         // Renewals get a higher limit than acquisitions, so that clients waiting for leases cannot keep holders from
         // renewing theirs.
-        (Body::Lease(_) | Body::FleetLogs(_), _) => 2 * MAX_WAITING,
+        (Body::Lease(_) | Body::AppLogs(_), _) => 2 * MAX_WAITING,
         _ => 3 * MAX_WAITING,
     }
 }

@@ -196,7 +196,7 @@ impl ConsensusGroup {
                 _ => return self.confirm_leadership(pending, now),
             },
             Body::LeaseQuestion { .. } => return self.confirm_leadership(pending, now),
-            Body::Fleet(_) | Body::FleetChange(_) | Body::FleetLogs(_) | Body::FleetSync(_) => {
+            Body::Apps(_) | Body::AppChange(_) | Body::AppLogs(_) | Body::AppSync(_) => {
                 return if confirmed {
                     self.execute_app_request(pending, now)
                 } else {
@@ -615,7 +615,7 @@ fn is_safe_to_retry(body: &Body) -> bool {
         Body::Lease(request) => !matches!(request.action, LeaseAction::Tick { .. }),
         // Repeating a change of a setting could undo a later change by somebody else.
         Body::Settings(query) => query.value.is_none(),
-        Body::FleetChange(change) => change.is_dry_run(),
+        Body::AppChange(change) => change.is_dry_run(),
         // Repeating a removal is unsafe, because the member may have joined again in the meantime.
         Body::Members(action) => !matches!(**action, MembersAction::Remove { .. }),
         _ => true,

@@ -8,14 +8,14 @@ use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::masters::RegistryView;
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::{
-    FULL_MESH_LIMIT, GroupWrite, LinkId, LogLevel, LogTicket, Outbox, Output, StateMachine, StoredGroup,
+    FULL_MESH_LIMIT, GroupWrite, GroupWriteSeq, LinkId, LogLevel, Outbox, Output, StateMachine, StoredGroup,
 };
 use mutirao_wire::facts::Facts;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Address, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, GroupPresence, GroupRole, InvalidInput,
-    LedgerEntry, LedgerItem, Message, Proof, RaftId, Refuses, RequestId, ServerId, SettingName, SnapshotHead, Status,
-    Turn,
+    LedgerEntry, LedgerItem, Message, Proof, RaftId, Refuses, RequestId, RequestSeq, ServerId, SettingName,
+    SnapshotHead, Status,
 };
 
 use super::active_member::{ActiveMember, SNAPSHOT_EVERY};
@@ -65,7 +65,7 @@ pub struct ConsensusGroup {
     pub(super) stays_out: bool,
     pub(super) active: Option<Box<ActiveMember>>,
     pub(super) requests: PendingRequests,
-    pub(super) next_ticket: LogTicket,
+    pub(super) next_seq: GroupWriteSeq,
     /// The link of the last request to join, and when to repeat it.
     pub(super) join_request: Option<(LinkId, Time)>,
     /// Why there is no group yet.
@@ -73,7 +73,7 @@ pub struct ConsensusGroup {
     /// The last disk error. Cleared when writes succeed again.
     pub(super) disk_error: Option<String>,
     /// Writes of the engine that are not durable yet, with their start times.
-    pub(super) pending_writes: VecDeque<(LogTicket, Time)>,
+    pub(super) pending_writes: VecDeque<(GroupWriteSeq, Time)>,
     pub(super) presence: GroupPresence,
     pub(super) poll_at: Time,
     pub(super) watched: SortedSet<Address>,
@@ -141,7 +141,7 @@ impl ConsensusGroup {
             stays_out: false,
             active: None,
             requests: PendingRequests::default(),
-            next_ticket: LogTicket(1),
+            next_seq: GroupWriteSeq(1),
             join_request: None,
             wait_reason: "this node has just started".to_owned(),
             disk_error: None,
@@ -176,7 +176,7 @@ impl ConsensusGroup {
             None => Ledger::default(),
         };
         let timing = RaftTiming { heartbeat: self.settings.heartbeat, election: self.settings.election };
-        let engine = RaftEngine::new(&stored, timing, self.rng.next(), self.next_ticket, now)?;
+        let engine = RaftEngine::new(&stored, timing, self.rng.next(), self.next_seq, now)?;
         let text = format!(
             "group {}: `{}`, member {} at term {}; loaded the cluster state, with {} changes since change {}",
             membership.group_id.short(),
@@ -236,8 +236,8 @@ impl ConsensusGroup {
     }
 
     /// Records that all writes up to the ticket `through` are durable.
-    pub fn written(&mut self, through: LogTicket, now: Time) {
-        while self.pending_writes.front().is_some_and(|(ticket, _)| *ticket <= through) {
+    pub fn written(&mut self, through: GroupWriteSeq, now: Time) {
+        while self.pending_writes.front().is_some_and(|(seq, _)| *seq <= through) {
             self.pending_writes.pop_front();
         }
         if let Some(active) = &mut self.active {
@@ -485,9 +485,9 @@ impl ConsensusGroup {
     }
 
     pub(super) fn write(&mut self, write: GroupWrite) {
-        let ticket = self.next_ticket;
-        self.next_ticket = LogTicket(ticket.0 + 1);
-        self.out.output(Output::WriteGroup { ticket, write });
+        let seq = self.next_seq;
+        self.next_seq = GroupWriteSeq(seq.0 + 1);
+        self.out.output(Output::WriteGroup { seq, write });
     }
 
     /// Performs all pending actions of the Raft engine.
@@ -495,10 +495,10 @@ impl ConsensusGroup {
         while let Some(effect) = self.active.as_mut().and_then(|active| active.engine.poll_action()) {
             match effect {
                 election::RaftAction::Send { to, peer_message } => self.send_raft_message(to, peer_message),
-                election::RaftAction::Write { ticket, write } => {
-                    self.next_ticket = self.next_ticket.max(LogTicket(ticket.0 + 1));
-                    self.pending_writes.push_back((ticket, now));
-                    self.out.output(Output::WriteGroup { ticket, write });
+                election::RaftAction::Write { seq, write } => {
+                    self.next_seq = self.next_seq.max(GroupWriteSeq(seq.0 + 1));
+                    self.pending_writes.push_back((seq, now));
+                    self.out.output(Output::WriteGroup { seq, write });
                 }
                 election::RaftAction::Apply(entry) => self.apply(&entry, now),
                 election::RaftAction::Install { head, text } => self.install(&head, &text, now),
@@ -694,7 +694,9 @@ impl ConsensusGroup {
 
     pub(super) fn answer(&mut self, reply: Reply, body: Body) {
         match reply.link {
-            LinkId::OWN => self.out.notice(GroupNotice::Answered { tag: reply.turn.map_or(0, Turn::number), body }),
+            LinkId::OWN => {
+                self.out.notice(GroupNotice::Answered { tag: reply.seq.map_or(0, RequestSeq::number), body })
+            }
             _ => self.out.answer(reply, body),
         }
     }

@@ -6,7 +6,7 @@ use mutirao_state_machine::{GroupWrite, Membership, Output, StateMachine, Stored
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Command, Epoch, ErrorCode, GroupPresence, Json, LeaseAction, LeaseRequest, LedgerEntry, LedgerItem, LentWorker,
-    LoanAction, LoanId, LoanRecord, MembersAction, NewMember, ServerId, SettingsQuery, Turn,
+    LoanAction, LoanId, LoanRecord, MembersAction, NewMember, RequestSeq, ServerId, SettingsQuery,
 };
 
 use super::*;
@@ -157,7 +157,7 @@ fn second_of_two(votes: bool, commands: Vec<Command>) -> ConsensusGroup {
 fn only_a_master_without_peers_abandons_a_pair_and_only_if_it_is_provably_unused() {
     let stays = |mut group: ConsensusGroup| {
         poll(&mut group, RegistryView::default(), 5000);
-        let reply = Reply { link: LinkId(4), id: None, turn: None };
+        let reply = Reply { link: LinkId(4), id: None, seq: None };
         group.on_request(reply.link, reply, Body::LeaseQuestion { local: false, after: None }, at(5000));
         group.view_as_member().is_some_and(|view| view.group_id == id("aaaaaaaa"))
     };
@@ -215,11 +215,11 @@ fn lease(action: LeaseAction) -> Body {
 
 /// Reports these and all earlier writes as durable.
 fn write_all(group: &mut ConsensusGroup, effects: &[GroupEffect], now: Time) {
-    let tickets = effects.iter().filter_map(|effect| match effect {
-        GroupEffect::Output(Output::WriteGroup { ticket, .. }) => Some(*ticket),
+    let seqs = effects.iter().filter_map(|effect| match effect {
+        GroupEffect::Output(Output::WriteGroup { seq, .. }) => Some(*seq),
         _ => None,
     });
-    if let Some(last) = tickets.max() {
+    if let Some(last) = seqs.max() {
         group.written(last, now);
     }
 }
@@ -240,7 +240,7 @@ fn a_leader_with_unapplied_entries_reports_no_grant_as_ended() {
         unwritten = drain(&mut group);
     }
     assert_eq!(group.ledger().lease("x"), None, "its own term has not begun in the log, and the grant is in there");
-    let reply = |turn| Reply { link: LinkId(4), id: None, turn: Turn::new(turn) };
+    let reply = |seq| Reply { link: LinkId(4), id: None, seq: RequestSeq::new(seq) };
     group.on_request(
         reply(1).link,
         reply(1),
@@ -267,7 +267,7 @@ fn a_leader_with_unapplied_entries_reports_no_grant_as_ended() {
 #[test]
 fn a_request_that_a_lost_leader_may_have_executed_is_not_reported_as_undone() {
     let mut group = group(stored(1));
-    let reply = Reply { link: LinkId(4), id: None, turn: None };
+    let reply = Reply { link: LinkId(4), id: None, seq: None };
     let acquire = LeaseAction::Acquire { holder: "a".to_owned(), ttl: Duration::from_secs(60), wait: Duration::ZERO };
     let pending_request = |body| pending::PendingRequest {
         reply: reply.clone(),
@@ -306,7 +306,7 @@ fn a_wait_that_times_out_on_a_free_lease_does_not_report_it_as_held() {
     let mut group = group(StoredGroup { entries, commit: 4, ..stored(1) });
     assert_eq!(group.ledger().lease("x").map(|lease| (lease.holder, lease.tick)), Some((None, 1)));
     let body = lease(LeaseAction::Acquire { holder, ttl, wait: Duration::from_secs(1) });
-    let reply = Reply { link: LinkId(4), id: None, turn: None };
+    let reply = Reply { link: LinkId(4), id: None, seq: None };
     group.requests.await_lease(pending::PendingRequest {
         reply,
         body,
@@ -332,7 +332,7 @@ fn a_slow_disk_is_reported_to_waiting_clients() {
         value: Some(Json::new("200").unwrap()),
         ..SettingsQuery::default()
     }));
-    group.on_request(OTHER, Reply { link: OTHER, id: None, turn: None }, ask, at(10));
+    group.on_request(OTHER, Reply { link: OTHER, id: None, seq: None }, ask, at(10));
     drain(&mut group);
     let due = group.deadline().unwrap();
     group.tick(due.max(at(9000)));
@@ -356,7 +356,7 @@ fn a_setting_without_a_name_is_answered_without_a_confirmation_loop() {
         effects = drain(&mut group);
     }
     let query = SettingsQuery { name: None, value: Json::new("1"), local: false };
-    let reply = Reply { link: LinkId(4), id: None, turn: None };
+    let reply = Reply { link: LinkId(4), id: None, seq: None };
     group.on_request(reply.link, reply, Body::Settings(Box::new(query)), now);
     assert!(drain(&mut group).iter().any(|effect| matches!(effect, GroupEffect::Answer { .. })));
 }
@@ -425,7 +425,7 @@ fn the_only_voter_is_not_removed_and_a_refused_leave_is_cancelled() {
         group.tick(now);
         effects = drain(&mut group);
     }
-    let reply = Reply { link: LinkId(4), id: None, turn: None };
+    let reply = Reply { link: LinkId(4), id: None, seq: None };
     group.on_request(reply.link, reply, Body::Members(Box::new(MembersAction::Leave)), now);
     let refused = drain(&mut group).into_iter().find_map(|effect| match effect {
         GroupEffect::Answer { body: Body::Error(error), .. } => Some(error),
@@ -453,7 +453,7 @@ fn leader(stored: StoredGroup) -> (ConsensusGroup, Time) {
 
 /// Sends a lease request to a single-member leader, and returns the answer.
 fn answer(group: &mut ConsensusGroup, action: LeaseAction, now: Time) -> Body {
-    let reply = Reply { link: LinkId(4), id: None, turn: None };
+    let reply = Reply { link: LinkId(4), id: None, seq: None };
     group.on_request(reply.link, reply, lease(action), now);
     let find_answer = |effects: &[GroupEffect]| {
         effects.iter().find_map(|effect| match effect {
@@ -563,7 +563,7 @@ fn clients_cannot_exhaust_app_leases_or_lock_out_an_admin() {
         group.exceeds_user_share("0-new", |name| name != "x") && !group.exceeds_user_share("y", |name| name == "y")
     );
     let mut ask = |body: Body| {
-        group.on_request(LinkId(4), Reply { link: LinkId(4), id: None, turn: None }, body, now);
+        group.on_request(LinkId(4), Reply { link: LinkId(4), id: None, seq: None }, body, now);
         let is_busy = |body: &Body| matches!(body, Body::Error(error) if error.code == ErrorCode::Busy);
         !drain(&mut group).iter().any(|effect| matches!(effect, GroupEffect::Answer { body, .. } if is_busy(body)))
     };
@@ -586,7 +586,7 @@ fn a_name_of_several_members_is_refused_with_their_ids() {
     let entries = (2..).zip(commands).map(entry).collect();
     let (mut group, now) = leader(StoredGroup { entries, commit: 5, ..stored(1) });
     let mut refusal = |action| {
-        let reply = Reply { link: LinkId(4), id: None, turn: None };
+        let reply = Reply { link: LinkId(4), id: None, seq: None };
         group.on_request(reply.link, reply, Body::Members(Box::new(action)), now);
         let error = drain(&mut group).into_iter().find_map(|effect| match effect {
             GroupEffect::Answer { body: Body::Error(error), .. } => Some(error),

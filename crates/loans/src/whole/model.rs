@@ -21,8 +21,8 @@ use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::{LinkId, Output, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Body, Epoch, LoanAction, LoanAnswer, LoanDone, LoanId, LoanRecord, LoanRequest, MoveKind, Returned, ServerId,
-    ServiceName, Turn,
+    Body, Epoch, LoanAction, LoanAnswer, LoanDone, LoanId, LoanRecord, LoanRequest, MoveKind, RequestSeq, Returned,
+    ServerId, ServiceName,
 };
 use stateright::{Checker, Model, Property};
 
@@ -311,7 +311,7 @@ impl LoanModelState {
                 self.send(other, MasterMessage::Returned(returned.loan_id))
             }
             LoanEffect::Answer { reply, body } => {
-                let token = LoanRequestToken(reply.turn.map_or(0, Turn::number));
+                let token = LoanRequestToken(reply.seq.map_or(0, RequestSeq::number));
                 let message = match body {
                     Body::LoanAnswer(answer) => match *answer {
                         LoanAnswer::Accepted { mut workers, .. } => {
@@ -409,8 +409,11 @@ impl LoanModelState {
     }
 
     fn deliver(&mut self, to: usize, message: MasterMessage) {
-        let reply =
-            |boot: u64, token: LoanRequestToken| Reply { link: LinkId(boot * 2), id: None, turn: Turn::new(token.0) };
+        let reply = |boot: u64, token: LoanRequestToken| Reply {
+            link: LinkId(boot * 2),
+            id: None,
+            seq: RequestSeq::new(token.0),
+        };
         let from = identity(1 - to).server_id;
         match message {
             MasterMessage::Ask(boot, token) => {

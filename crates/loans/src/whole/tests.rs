@@ -51,7 +51,7 @@ fn identity(name: &str, port: u16) -> LocalMasterInfo {
 }
 
 fn reply(link: u64, request_id: &str) -> Reply {
-    Reply { link: LinkId(link), id: RequestId::new(request_id), turn: None }
+    Reply { link: LinkId(link), id: RequestId::new(request_id), seq: None }
 }
 
 pub(super) fn loan_peer(name: &str, port: u16) -> LoanPeer {

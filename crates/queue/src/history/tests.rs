@@ -57,7 +57,7 @@ fn search(masters: &[History], known: usize, query: &HistoryQuery) -> HistoryAns
     let unreached = Unreached { name: "n".repeat(64), address: "127.0.0.1:1".parse().unwrap(), reason: String::new() };
     let peers = (1..known).map(|n| PendingPeer { link: Some((id(n), LinkId(n as u64))), unreached: unreached.clone() });
     let mut searches = HistorySearches::default();
-    let reply = Reply { link: LinkId(0), id: None, turn: None };
+    let reply = Reply { link: LinkId(0), id: None, seq: None };
     searches.begin(reply, query.clone(), (id(0), page(&masters[0], 0, query)), peers.collect(), at(NOW));
     loop {
         match searches.poll_effect() {

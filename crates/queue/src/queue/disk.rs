@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_sorted::SortedSet;
-use mutirao_state_machine::{JobNumber, Ticket};
+use mutirao_state_machine::{JobNumber, WriteSeq};
 use mutirao_wire::time::{Backoff, Seconds, Time};
 use mutirao_wire::{MAX_QUOTE, quote};
 
@@ -59,7 +59,7 @@ pub(super) enum WriteKind {
 /// A write that is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct PendingWrite {
-    ticket: Ticket,
+    seq: WriteSeq,
     pub(super) number: JobNumber,
     pub(super) kind: WriteKind,
     sent_at: Time,
@@ -69,7 +69,7 @@ pub(super) struct PendingWrite {
 struct DiskFailure {
     reason: Box<str>,
     /// The ticket of the last failed write. A successful write with a higher ticket proves that the disk has recovered.
-    through: Ticket,
+    through: WriteSeq,
     /// The number of retries so far.
     retries: u32,
     /// When to retry the postponed writes.
@@ -81,7 +81,7 @@ struct DiskFailure {
 /// Tracks the queue's outstanding writes and the health of the disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct WriteTracker {
-    pub(super) last_ticket: Ticket,
+    pub(super) last_seq: WriteSeq,
     /// The writes in flight, in ticket order.
     pending: VecDeque<PendingWrite>,
     /// Jobs whose state must be written again.
@@ -96,10 +96,10 @@ pub struct WriteTracker {
 
 impl WriteTracker {
     /// Registers a new in-flight write, and returns its ticket.
-    pub(super) fn send(&mut self, number: JobNumber, kind: WriteKind, now: Time) -> Ticket {
-        self.last_ticket.0 += 1;
-        self.pending.push_back(PendingWrite { ticket: self.last_ticket, number, kind, sent_at: now });
-        self.last_ticket
+    pub(super) fn send(&mut self, number: JobNumber, kind: WriteKind, now: Time) -> WriteSeq {
+        self.last_seq.0 += 1;
+        self.pending.push_back(PendingWrite { seq: self.last_seq, number, kind, sent_at: now });
+        self.last_seq
     }
 
     /// The age of the oldest pending write, if it has reached the slow-disk threshold.
@@ -161,8 +161,8 @@ impl WriteTracker {
     }
 
     /// The ticket of the newest write.
-    pub fn last_write(&self) -> Ticket {
-        self.last_ticket
+    pub fn last_write(&self) -> WriteSeq {
+        self.last_seq
     }
 
     /// Whether writes to the disk are failing.
@@ -190,28 +190,28 @@ impl WriteTracker {
     }
 
     /// Pops the next pending write with a ticket up to `through`. Call it until it returns `None`.
-    pub(super) fn pop_completed(&mut self, through: Ticket) -> Option<PendingWrite> {
-        if self.pending.front()?.ticket > through {
+    pub(super) fn pop_completed(&mut self, through: WriteSeq) -> Option<PendingWrite> {
+        if self.pending.front()?.seq > through {
             return None;
         }
         self.pending.pop_front()
     }
 
     /// Records that all writes up to this ticket have succeeded. Returns whether this ends a disk failure.
-    pub(super) fn detect_recovery(&mut self, through: Ticket) -> bool {
+    pub(super) fn detect_recovery(&mut self, through: WriteSeq) -> bool {
         self.failing.take_if(|failing| through > failing.through).is_some()
     }
 
     /// Records that a range of writes has failed. Returns the affected writes, and whether this is the first failure.
     pub(super) fn on_failure(
         &mut self,
-        from: Ticket,
-        through: Ticket,
+        from: WriteSeq,
+        through: WriteSeq,
         reason: &str,
         now: Time,
     ) -> (Vec<PendingWrite>, bool) {
-        let begin = self.pending.partition_point(|write| write.ticket < from);
-        let end = self.pending.partition_point(|write| write.ticket <= through).max(begin);
+        let begin = self.pending.partition_point(|write| write.seq < from);
+        let end = self.pending.partition_point(|write| write.seq <= through).max(begin);
         let failed: Vec<_> = self.pending.drain(begin..end).collect();
         let Some(last) = failed.last() else {
             return (failed, false);
@@ -221,7 +221,7 @@ impl WriteTracker {
         let (retries, is_first) = self.failing.as_ref().map_or((0, true), |failing| (failing.retries, false));
         self.failing = Some(DiskFailure {
             reason: reason.into(),
-            through: last.ticket.max(self.failing.as_ref().map_or(Ticket(0), |failing| failing.through)),
+            through: last.seq.max(self.failing.as_ref().map_or(WriteSeq(0), |failing| failing.through)),
             retries,
             retry_at: now + RETRY_BACKOFF.delay(retries),
             probe_at: now + PROBE_INTERVAL,
@@ -269,8 +269,8 @@ impl WriteTracker {
     }
 
     /// Whether all writes up to this ticket have completed, and none is postponed.
-    pub fn has_written(&self, ticket: Ticket) -> bool {
-        self.pending.front().is_none_or(|oldest| oldest.ticket > ticket) && self.postponed() == 0
+    pub fn has_written(&self, seq: WriteSeq) -> bool {
+        self.pending.front().is_none_or(|oldest| oldest.seq > seq) && self.postponed() == 0
     }
 
     pub(super) fn in_flight(&self) -> usize {
@@ -284,7 +284,7 @@ impl WriteTracker {
 
     /// Panics if the state is inconsistent.
     pub(super) fn check_invariants(&self) {
-        assert!(self.pending.back().is_none_or(|write| write.ticket <= self.last_ticket));
+        assert!(self.pending.back().is_none_or(|write| write.seq <= self.last_seq));
         let live = self.failing.is_some() || self.postponed() == 0 || !self.pending.is_empty();
         assert!(self.slowdown.is_none() || self.failing.is_none(), "the disk is either slow or failing");
         assert!(live, "a working disk has postponed writes only behind those on their way");
@@ -305,7 +305,7 @@ mod tests {
         for n in 0..200 {
             disk.send(JobNumber(n), WriteKind::State, second(0));
         }
-        let (failed, is_first) = disk.on_failure(Ticket(1), Ticket(200), "full", second(0));
+        let (failed, is_first) = disk.on_failure(WriteSeq(1), WriteSeq(200), "full", second(0));
         assert!(is_first);
         for write in failed.iter() {
             disk.postpone(write.number, write.kind);
@@ -318,9 +318,9 @@ mod tests {
             now = due;
             let batch = disk.take_due(now);
             assert_eq!(batch.len(), RETRY_BATCH);
-            let tickets: Vec<_> = batch.iter().map(|(number, kind)| disk.send(*number, *kind, second(0))).collect();
+            let seqs: Vec<_> = batch.iter().map(|(number, kind)| disk.send(*number, *kind, second(0))).collect();
             assert_eq!(disk.deadline(), None, "wait for the batch that is on its way");
-            let (failed, is_first) = disk.on_failure(tickets[0], *tickets.last().unwrap(), "full", now);
+            let (failed, is_first) = disk.on_failure(seqs[0], *seqs.last().unwrap(), "full", now);
             assert!(!is_first, "it has been failing before");
             for write in failed.iter() {
                 disk.postpone(write.number, write.kind);
@@ -331,8 +331,8 @@ mod tests {
         for (number, kind) in batch.iter() {
             disk.send(*number, *kind, second(0));
         }
-        while disk.pop_completed(disk.last_ticket).is_some() {}
-        assert!(disk.detect_recovery(disk.last_ticket));
+        while disk.pop_completed(disk.last_seq).is_some() {}
+        assert!(disk.detect_recovery(disk.last_seq));
         assert_eq!(disk.take_due(now).len(), 200 - RETRY_BATCH, "the disk works again, so write the rest at once");
     }
 
@@ -342,18 +342,18 @@ mod tests {
         (0..4).for_each(|n| {
             disk.send(JobNumber(n), WriteKind::Put, second(0));
         });
-        assert_eq!(disk.on_failure(Ticket(3), Ticket(3), "io", second(0)).0.len(), 1);
-        assert_eq!(disk.pop_completed(Ticket(2)).map(|write| write.number), Some(JobNumber(0)));
-        assert!(!disk.detect_recovery(Ticket(2)));
+        assert_eq!(disk.on_failure(WriteSeq(3), WriteSeq(3), "io", second(0)).0.len(), 1);
+        assert_eq!(disk.pop_completed(WriteSeq(2)).map(|write| write.number), Some(JobNumber(0)));
+        assert!(!disk.detect_recovery(WriteSeq(2)));
         assert!(disk.failure().is_some());
-        assert!(disk.detect_recovery(Ticket(4)));
+        assert!(disk.detect_recovery(WriteSeq(4)));
     }
 
     #[test]
     fn a_failing_disk_gets_one_submission_a_second() {
         let mut disk = WriteTracker::default();
         disk.send(JobNumber(1), WriteKind::Put, second(0));
-        disk.on_failure(Ticket(1), Ticket(1), "io", second(0));
+        disk.on_failure(WriteSeq(1), WriteSeq(1), "io", second(0));
         assert!(!disk.try_admit(second(0)));
         assert!(disk.try_admit(second(1)));
         assert!(!disk.try_admit(second(1)));
@@ -365,7 +365,7 @@ mod tests {
     fn a_failure_without_pending_writes_is_ignored() {
         let mut disk = WriteTracker::default();
         disk.send(JobNumber(1), WriteKind::Put, second(0));
-        assert_eq!(disk.on_failure(Ticket(7), Ticket(3), "io", second(0)), (vec![], false));
+        assert_eq!(disk.on_failure(WriteSeq(7), WriteSeq(3), "io", second(0)), (vec![], false));
         assert_eq!(disk.failure(), None);
     }
 
@@ -379,10 +379,10 @@ mod tests {
         assert_eq!((disk.deadline(), disk.detect_slowdown(ms(999))), (Some(ms(1000)), false));
         assert!(disk.detect_slowdown(ms(1000)));
         assert_eq!((disk.detect_slowdown(ms(1500)), disk.deadline()), (false, None), "told once");
-        assert!(disk.pop_completed(Ticket(1)).is_some());
+        assert!(disk.pop_completed(WriteSeq(1)).is_some());
         assert_eq!(disk.detect_slowdown_end(ms(2300)), None, "the next write is still slow");
         assert_eq!(disk.slow_for(ms(2300)), Some(Duration::from_millis(1400)));
-        assert!(disk.pop_completed(Ticket(2)).is_some());
+        assert!(disk.pop_completed(WriteSeq(2)).is_some());
         assert_eq!(disk.detect_slowdown_end(ms(2300)), Some(Duration::from_millis(2300)));
         assert_eq!((disk.detect_slowdown_end(ms(2400)), disk.deadline()), (None, Some(ms(3000))), "the next episode");
     }
@@ -393,9 +393,9 @@ mod tests {
         disk.send(JobNumber(1), WriteKind::Put, second(0));
         disk.send(JobNumber(2), WriteKind::Put, second(0));
         assert!(disk.detect_slowdown(second(1)));
-        assert!(disk.on_failure(Ticket(1), Ticket(1), "io", second(2)).1);
+        assert!(disk.on_failure(WriteSeq(1), WriteSeq(1), "io", second(2)).1);
         assert_eq!((disk.detect_slowdown(second(3)), disk.deadline()), (false, None));
-        assert!(disk.pop_completed(Ticket(2)).is_some() && disk.detect_recovery(Ticket(2)));
+        assert!(disk.pop_completed(WriteSeq(2)).is_some() && disk.detect_recovery(WriteSeq(2)));
         assert_eq!(disk.detect_slowdown_end(second(4)), None);
     }
 

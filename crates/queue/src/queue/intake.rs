@@ -10,7 +10,7 @@ use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, Output, QueueConfig, S
 use mutirao_wire::command::without_terminal;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
-use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobStatus, JobTask, Needs, StoredOptions, Submit, literal};
+use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobStatus, JobTask, Needs, StoredOptions, Submit};
 
 use super::SubmitResult;
 use super::disk::WriteKind;
@@ -134,9 +134,8 @@ impl Queue {
         options: Option<&JobOptions>,
         now: Time,
     ) -> Result<SubmitResult, ErrorAnswer> {
-        let mut extras = options.map(|options| {
-            JobExtras::new(literal!(StoredOptions { options: options.clone(), ..StoredOptions::default() }))
-        });
+        let mut extras = options
+            .map(|options| JobExtras::new(StoredOptions { options: options.clone(), ..StoredOptions::default() }));
         if let Some(extras) = &mut extras {
             self.override_submission(&mut submit, &mut extras.stored);
         }
@@ -196,8 +195,8 @@ impl Queue {
                 .map(|extras| extras.stored.join(key.as_deref()))
                 .or_else(|| key.as_deref().map(Box::from));
             let spec = JobSpec { service, method, params, priority, delay, timeout, attempts, key };
-            let ticket = self.disk.send(number, WriteKind::Put, now);
-            self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Put { number, spec }) });
+            let seq = self.disk.send(number, WriteKind::Put, now);
+            self.out.output(Output::Write { seq, write: Box::new(JobWrite::Put { number, spec }) });
         }
         let name_bytes = name_bytes_of(&service, &method);
         let has_setup = needs.implied().setup;

@@ -5,7 +5,7 @@ use mutirao_wire::command::without_terminal;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     DEFAULT_QUEUE, JOBS_PAGE, JobOptions, JobRecord, JobView, JobsQuery, MAX_LINE_BYTES, RecordsAnswer, RecordsQuery,
-    ServerId, ServiceName, literal,
+    ServerId, ServiceName,
 };
 
 use super::QueueReport;
@@ -81,18 +81,14 @@ impl QueueReport<'_> {
                 let view = self.shown_view(number, now, true)?;
                 let run = job.last_run(SignedTime::at(now));
                 let usage = job.usage().filter(|_| view.status.is_ended());
-                let mut record = literal!(JobRecord {
+                let mut record = JobRecord {
                     result_omitted: false,
                     params: job.params.as_ref().map(without_terminal),
                     key: job.key.as_deref().map(str::to_owned),
                     priority: job.priority.into(),
                     timeout: Some(job.timeout()),
                     // Omit the file set's id, because knowing it grants access to the files.
-                    options: literal!(JobOptions {
-                        files: None,
-                        variables: None,
-                        ..job.options().cloned().unwrap_or_default()
-                    }),
+                    options: JobOptions { files: None, variables: None, ..job.options().cloned().unwrap_or_default() },
                     worker_name: view.worker.as_ref().and_then(name_of).map(str::to_owned),
                     started: run.map(|(started, _)| SignedTime::at(now).since(started)),
                     duration: run.map(|(_, took)| took),
@@ -103,7 +99,7 @@ impl QueueReport<'_> {
                     traffic: self.transfer_progress(number, now),
                     codes: if view.reason.is_some() { self.cause(number).into() } else { Default::default() },
                     view,
-                });
+                };
                 if let Some(printed) = job.partial_output().filter(|_| query.output) {
                     record.view.result = Some(printed.clone());
                 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::{
-    Effect, JobNumber, JobSpec, JobWrite, Outcome, Output, QueueConfig, StateMachine, StoredJob, StoredState, Ticket,
+    Effect, JobNumber, JobSpec, JobWrite, Outcome, Output, QueueConfig, StateMachine, StoredJob, StoredState, WriteSeq,
 };
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Durability, EventKind, JobRef, JobStatus, JobView, JobsQuery, Json, ServerId, Submit};
@@ -113,9 +113,9 @@ struct QueueModel {
     queue: Queue,
     boot: u32,
     now: Time,
-    last_ticket: Ticket,
+    last_seq: WriteSeq,
     /// The writes in flight.
-    writes: VecDeque<(Ticket, JobWrite)>,
+    writes: VecDeque<(WriteSeq, JobWrite)>,
     /// The content of the disk.
     disk: SortedMap<JobNumber, (JobSpec, StoredState)>,
     submitted: SortedMap<JobNumber, u32>,
@@ -153,7 +153,7 @@ impl QueueModel {
             config,
             boot: 1,
             now: Time::ZERO,
-            last_ticket: Ticket(0),
+            last_seq: WriteSeq(0),
             writes: VecDeque::new(),
             disk: SortedMap::new(),
             submitted: SortedMap::new(),
@@ -191,10 +191,10 @@ impl QueueModel {
     fn after_input(&mut self) {
         while let Some(effect) = self.queue.poll_effect() {
             match effect {
-                Effect::Output(Output::Write { ticket, write }) => {
-                    assert!(self.is_durable() && ticket.0 == self.last_ticket.0 + 1);
-                    self.last_ticket = ticket;
-                    self.writes.push_back((ticket, *write));
+                Effect::Output(Output::Write { seq, write }) => {
+                    assert!(self.is_durable() && seq.0 == self.last_seq.0 + 1);
+                    self.last_seq = seq;
+                    self.writes.push_back((seq, *write));
                 }
                 Effect::Notice(QueueNotice::Accepted(number)) => {
                     assert!(self.disk.contains_key(&number), "accepted means durable");
@@ -470,7 +470,7 @@ impl QueueModel {
         self.writes.clear();
         self.boot += 1;
         self.now = Time::ZERO;
-        self.last_ticket = Ticket(0);
+        self.last_seq = WriteSeq(0);
         self.failing = false;
         self.slow = false;
         self.queue = Queue::new(self.config.clone(), &master(), self.boot);

@@ -20,7 +20,6 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, CopiedSpec, JobCopy, JobId, JobOptions, JobStatus, Json, Original, ServerId, StoredOptions, Submit,
-    literal,
 };
 
 use super::job::{Job, JobExtras, JobState};
@@ -266,19 +265,17 @@ impl Queue {
         let job = self.table.get(number)?;
         let now = SignedTime::at(now);
         let since = self.replicas.parked.get(&number).map_or(job.since, |(since, _)| *since);
-        let spec = with_spec.then(|| {
-            literal!(CopiedSpec {
-                service: self.classes.service(job.class).clone(),
-                method: self.classes.method(job.class).clone(),
-                params: job.params.clone(),
-                priority: job.priority.into(),
-                timeout: job.timeout(),
-                attempts: job.attempts,
-                age: now.since(job.accepted),
-                delay: if self.batches().is_blocked_at_gate(number) { Duration::ZERO } else { since.since(now) },
-                key: job.key.as_deref().map(str::to_owned),
-                options: job.options().cloned().unwrap_or_default(),
-            })
+        let spec = with_spec.then(|| CopiedSpec {
+            service: self.classes.service(job.class).clone(),
+            method: self.classes.method(job.class).clone(),
+            params: job.params.clone(),
+            priority: job.priority.into(),
+            timeout: job.timeout(),
+            attempts: job.attempts,
+            age: now.since(job.accepted),
+            delay: if self.batches().is_blocked_at_gate(number) { Duration::ZERO } else { since.since(now) },
+            key: job.key.as_deref().map(str::to_owned),
+            options: job.options().cloned().unwrap_or_default(),
         });
         let (run, result, reason) = match &job.state {
             JobState::Ended(end) => {
@@ -290,7 +287,7 @@ impl Queue {
         let is_awaited = self.awaited_worker(number).is_some();
         let (status, attempt) = job.progress(is_awaited);
         let spared = job.uncounted.saturating_sub(is_awaited.into()).into();
-        Some(literal!(JobCopy {
+        Some(JobCopy {
             job_id: self.id(number),
             from_backup: false,
             spec,
@@ -305,7 +302,7 @@ impl Queue {
             place: job.options().filter(|options| options.identity.is_some()).and_then(JobOptions::position),
             seen: job.after().and_then(|after| after.seen.clone()),
             displaced_from: job.displaced_from().cloned(),
-        }))
+        })
     }
 
     /// Starts storing a replica of a job that is not known here. The error says why it is refused.
@@ -322,11 +319,11 @@ impl Queue {
         };
         let id = original.job_id.clone();
         let age = original.age;
-        let stored = literal!(StoredOptions {
-            options: literal!(JobOptions { copies: Some(2), ..spec.options }),
+        let stored = StoredOptions {
+            options: JobOptions { copies: Some(2), ..spec.options },
             original: Some(original),
             ..StoredOptions::default()
-        });
+        };
         let (SubmitResult::New(number) | SubmitResult::Known(number)) =
             self.insert_job(submit, Some(JobExtras::new(stored)), now).map_err(|error| error.detail)?;
         self.table.change(number, |job| job.accepted = job.accepted.before(age));
@@ -478,7 +475,7 @@ mod tests {
         let config = QueueConfig { durability: Durability::Memory, ..QueueConfig::default() };
         let mut queue = Queue::new(config, &ServerId::new("m").unwrap(), 1);
         let submit = Submit { attempts: Some(1), ..Submit::new(ServiceName::run(), ServiceName::run(), Json::null()) };
-        let options = literal!(JobOptions { copies: Some(2), ..JobOptions::default() });
+        let options = JobOptions { copies: Some(2), ..JobOptions::default() };
         let Ok(SubmitResult::New(number)) = queue.submit_with(submit, Some(&options), NOW) else { panic!("it is new") };
         (queue, number, ServerId::new("w").unwrap())
     }
@@ -521,8 +518,7 @@ mod tests {
             job_id: JobId::new("first-1-1").unwrap(),
             age: Duration::ZERO,
         });
-        let options =
-            literal!(JobOptions { copies: Some(copies), files: ServiceName::new("set"), ..JobOptions::default() });
+        let options = JobOptions { copies: Some(copies), files: ServiceName::new("set"), ..JobOptions::default() };
         let spec = JobSpec {
             service: ServiceName::run(),
             method: ServiceName::run(),
@@ -531,7 +527,7 @@ mod tests {
             delay: Duration::ZERO,
             timeout: Duration::from_secs(10),
             attempts: 3,
-            key: Some(literal!(StoredOptions { options, original, ..StoredOptions::default() }).join(None)),
+            key: Some(StoredOptions { options, original, ..StoredOptions::default() }.join(None)),
         };
         let number = JobNumber::first(6);
         let job = StoredJob { number, spec, state, age: Duration::ZERO, state_age: Duration::ZERO };

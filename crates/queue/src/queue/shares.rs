@@ -9,7 +9,6 @@ use mutirao_wire::batch_control::{StoredControls, Throttle};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     BatchName, DEFAULT_QUEUE, JOBS_PAGE, JobStatus, NamesQuery, QueueName, QueueView, QueuesAnswer, ServiceName, Share,
-    literal,
 };
 
 use super::holds::HeldJobs;
@@ -185,16 +184,14 @@ impl<'a> QueueShares<'a> {
             names.filter(|name| matches_query(query, name) && wanted(name, is_configured(name))).collect();
         let shown_in_default =
             |status: JobStatus| self.table.shown[status as usize] - self.table.subtotals.named_shown[status as usize];
-        let queues = names.iter().take(JOBS_PAGE).map(|name| {
-            literal!(QueueView {
-                name: (*name).clone(),
-                share: self.share(named(name)),
-                counts: match self.table.subtotals.queues.get(*name) {
-                    Some(row) => row.listed(),
-                    None if named(name).is_none() => counts_by(shown_in_default),
-                    None => counts_by(|_| 0),
-                },
-            })
+        let queues = names.iter().take(JOBS_PAGE).map(|name| QueueView {
+            name: (*name).clone(),
+            share: self.share(named(name)),
+            counts: match self.table.subtotals.queues.get(*name) {
+                Some(row) => row.listed(),
+                None if named(name).is_none() => counts_by(shown_in_default),
+                None => counts_by(|_| 0),
+            },
         });
         QueuesAnswer { queues: queues.collect(), more: names.len() > JOBS_PAGE }
     }

@@ -367,8 +367,8 @@ impl Queue {
     /// Writes a job's state without making any answer about the job wait for the write.
     pub(super) fn send_unawaited(&mut self, number: JobNumber, kind: WriteKind, now: Time) {
         let Some(state) = self.table.get(number).map(Job::stored_state) else { return };
-        let ticket = self.disk.send(number, kind, now);
-        self.out.output(Output::Write { ticket, write: Box::new(JobWrite::State { number, state }) });
+        let seq = self.disk.send(number, kind, now);
+        self.out.output(Output::Write { seq, write: Box::new(JobWrite::State { number, state }) });
     }
 
     /// Handles the completion or failure of a [`WriteKind::Start`] write.

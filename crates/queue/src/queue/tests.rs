@@ -5,13 +5,13 @@ use std::time::Duration;
 use mutirao_state_machine::attempts::{AttemptLoss, WorkerProcessHistory};
 use mutirao_state_machine::{
     JobEnd, JobNumber, JobSpec, JobWrite, LogLevel, Outcome, Output, QueueConfig, StateMachine, StoredJob, StoredState,
-    Ticket,
+    WriteSeq,
 };
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JOBS_PAGE, JobId, JobOptions, JobOrder, JobRef, JobStatus,
-    JobView, JobsQuery, Json, NamesQuery, ServerId, ServiceName, Submit, literal,
+    JobView, JobsQuery, Json, NamesQuery, ServerId, ServiceName, Submit,
 };
 
 use super::{FinishResult, Queue, QueueNotice, SubmitResult};
@@ -92,13 +92,13 @@ struct QueueHarness {
     now: Time,
     effects: Vec<QueueEffect>,
     /// The ticket of the last write.
-    last_ticket: Ticket,
+    last_seq: WriteSeq,
 }
 
 impl QueueHarness {
     fn new(config: QueueConfig) -> QueueHarness {
         let queue = Queue::new(config, &worker("3fa9c1d2-0000-4000-8000-000000000000"), 7);
-        QueueHarness { queue, now: Time::ZERO + SECOND * 1000, effects: Vec::new(), last_ticket: Ticket(0) }
+        QueueHarness { queue, now: Time::ZERO + SECOND * 1000, effects: Vec::new(), last_seq: WriteSeq(0) }
     }
 
     fn memory() -> QueueHarness {
@@ -112,9 +112,9 @@ impl QueueHarness {
     /// Collects the queue's pending effects, and checks its invariants.
     fn collect(&mut self) {
         while let Some(effect) = self.queue.poll_effect() {
-            if let QueueEffect::Output(Output::Write { ticket, .. }) = &effect {
-                assert_eq!(ticket.0, self.last_ticket.0 + 1, "tickets count 1, 2, 3");
-                self.last_ticket = *ticket;
+            if let QueueEffect::Output(Output::Write { seq, .. }) = &effect {
+                assert_eq!(seq.0, self.last_seq.0 + 1, "tickets count 1, 2, 3");
+                self.last_seq = *seq;
             }
             self.effects.push(effect);
         }
@@ -166,12 +166,12 @@ impl QueueHarness {
     }
 
     fn written(&mut self) {
-        self.queue.on_written(self.last_ticket, self.now);
+        self.queue.on_written(self.last_seq, self.now);
         self.collect();
     }
 
     fn write_failed(&mut self, from: u64, through: u64) {
-        self.queue.on_write_failed(Ticket(from), Ticket(through), "no space left", self.now);
+        self.queue.on_write_failed(WriteSeq(from), WriteSeq(through), "no space left", self.now);
         self.collect();
     }
 

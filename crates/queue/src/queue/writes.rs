@@ -1,6 +1,6 @@
 //! Persists job changes, and announces them once they are durable.
 
-use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, Output, Ticket};
+use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, Output, WriteSeq};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{ErrorCode, EventKind, JobOptions, JobStatus, JobTask, MAX_QUOTE, quote};
 
@@ -12,7 +12,7 @@ use super::state_machine::{Queue, refusal, store_failed_text};
 
 impl Queue {
     /// Handles the completion of all writes up to this ticket, except those already reported as failed.
-    pub fn on_written(&mut self, through: Ticket, now: Time) {
+    pub fn on_written(&mut self, through: WriteSeq, now: Time) {
         let mut any = false;
         while let Some(write) = self.disk.pop_completed(through) {
             any = true;
@@ -46,7 +46,7 @@ impl Queue {
     }
 
     /// Handles the failure of a range of writes. New jobs among them are refused, and other writes are retried later.
-    pub fn on_write_failed(&mut self, from: Ticket, through: Ticket, reason: &str, now: Time) {
+    pub fn on_write_failed(&mut self, from: WriteSeq, through: WriteSeq, reason: &str, now: Time) {
         let (failed, is_first_failure) = self.disk.on_failure(from, through, reason, now);
         if is_first_failure {
             let reason = quote(reason, MAX_QUOTE);
@@ -103,8 +103,8 @@ impl Queue {
             && let Some(spec) = self.spec_of(number, now)
         {
             self.table.change_untracked(number, |job| job.writes += 1);
-            let ticket = self.disk.send(number, WriteKind::State, now);
-            self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Put { number, spec }) });
+            let seq = self.disk.send(number, WriteKind::State, now);
+            self.out.output(Output::Write { seq, write: Box::new(JobWrite::Put { number, spec }) });
         }
         let state = self.table.change_untracked(number, |job| {
             job.postponed = false;
@@ -112,8 +112,8 @@ impl Queue {
             job.stored_state()
         });
         if let Some(state) = state {
-            let ticket = self.disk.send(number, WriteKind::State, now);
-            self.out.output(Output::Write { ticket, write: Box::new(JobWrite::State { number, state }) });
+            let seq = self.disk.send(number, WriteKind::State, now);
+            self.out.output(Output::Write { seq, write: Box::new(JobWrite::State { number, state }) });
         }
     }
 
@@ -121,8 +121,8 @@ impl Queue {
         if !self.is_durable() {
             return;
         }
-        let ticket = self.disk.send(number, WriteKind::Remove, now);
-        self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Remove { number }) });
+        let seq = self.disk.send(number, WriteKind::Remove, now);
+        self.out.output(Output::Write { seq, write: Box::new(JobWrite::Remove { number }) });
     }
 
     /// Changes and persists options of a job that do not affect its class.
@@ -144,8 +144,8 @@ impl Queue {
         let put = self.spec_of(number, now).map(|spec| JobWrite::Put { number, spec });
         let counts = || self.batches.counter_state(number).map(|state| JobWrite::State { number, state });
         if let Some(write) = put.or_else(counts) {
-            let ticket = self.disk.send(number, WriteKind::Rewrite, now);
-            self.out.output(Output::Write { ticket, write: Box::new(write) });
+            let seq = self.disk.send(number, WriteKind::Rewrite, now);
+            self.out.output(Output::Write { seq, write: Box::new(write) });
         }
     }
 

@@ -14,7 +14,7 @@ use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, COPY_MAX_BYTES, COPY_MAX_JOBS, CopyAnswer, CopyRequest, JobCopy, JobId, JobStatus, MAX_MEMBERS,
-    MAX_QUOTE, Original, ServerId, SetName, literal, quote,
+    MAX_QUOTE, Original, ServerId, SetName, quote,
 };
 
 use super::partner::{PendingCopyRequest, PendingPush, ReplicationPartner, SyncStage};
@@ -124,7 +124,7 @@ impl Replicator {
         let seq = self.seq;
         let forget = in_flight.forget.clone();
         let protocol = mutirao_wire::Protocol::OWN;
-        let request = Box::new(literal!(CopyRequest { master, address, protocol, to, session, seq, forget, jobs }));
+        let request = Box::new(CopyRequest { master, address, protocol, to, session, seq, forget, jobs });
         partner.in_flight = Some(in_flight);
         self.out.notice(ReplicationNotice::SendRequest { to: partner.address.clone(), request });
     }
@@ -404,7 +404,7 @@ impl Replicator {
         let session = self.partners.get(to).map_or(0, |partner| partner.session);
         let refused = outcome.as_ref().err().map(|why| (*why).to_owned());
         let CopyAnswerFields { missing, indirect, wanted } = outcome.unwrap_or_default();
-        let answer = literal!(CopyAnswer { master: self.own_id.clone(), session, missing, indirect, wanted, refused });
+        let answer = CopyAnswer { master: self.own_id.clone(), session, missing, indirect, wanted, refused };
         self.out.answer(reply, Body::CopyAnswer(Box::new(answer)));
     }
 }

@@ -201,10 +201,10 @@ pub(super) fn authorise(body: &mut Body, node: CoreView<'_>, now: Time) -> Resul
                  the same --secret-file",
             ));
         }
-        Body::Members(_) | Body::LedgerQuestion | Body::Fleet(_) => !node.knows_apps(),
-        Body::FleetChange(_) | Body::FleetLogs(_) | Body::FleetSync(_) => false,
+        Body::Members(_) | Body::LedgerQuestion | Body::Apps(_) => !node.knows_apps(),
+        Body::AppChange(_) | Body::AppLogs(_) | Body::AppSync(_) => false,
         // The core of a worker refuses the commands and apps of such a master, and tells it why.
-        Body::FleetOrders(_) => !is_master,
+        Body::AppOrders(_) => !is_master,
 
         // `permits` checks the methods of these, and `hide` filters their answers.
         Body::Query { .. } | Body::Course(_) | Body::Call(_) | Body::InnerCall(_) => true,
@@ -257,7 +257,7 @@ fn withhold(body: &mut Body, node: CoreView<'_>) -> Outgoing {
             Change::Removed { key, .. } => send_if(is_public_value(key, node), Outgoing::Drop),
             Change::Current => Outgoing::Send,
         },
-        Body::FleetOrders(_) => Outgoing::Drop,
+        Body::AppOrders(_) => Outgoing::Drop,
         Body::Agree(agree) => send_if(!mutirao_group::may_hold_apps(&agree.kind), Outgoing::Drop),
         Body::Job(order) => send_if(!is_command(&order.service), Outgoing::Refuse),
         Body::Call(call) => send_if(!is_command(&call.service), Outgoing::Refuse),
@@ -271,8 +271,8 @@ fn withhold(body: &mut Body, node: CoreView<'_>) -> Outgoing {
             SlotMessage::Run { order, .. } => send_if(!is_command(&order.service), Outgoing::Refuse),
             _ => Outgoing::Send,
         },
-        Body::Copy(_) | Body::Replicate(_) | Body::FleetChange(_) | Body::FleetLogs(_) => Outgoing::Refuse,
-        Body::FleetSync(_) => send_if(node.config().role == Role::Worker, Outgoing::Refuse),
+        Body::Copy(_) | Body::Replicate(_) | Body::AppChange(_) | Body::AppLogs(_) => Outgoing::Refuse,
+        Body::AppSync(_) => send_if(node.config().role == Role::Worker, Outgoing::Refuse),
         _ => Outgoing::Send,
     }
 }

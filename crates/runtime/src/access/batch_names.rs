@@ -107,7 +107,7 @@ impl LabBatchNames {
             // These messages contain no batch name.
             Body::Query { .. } | Body::Course(_) | Body::Jobs(_) | Body::Why(_) => {}
             Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) | Body::Retry(_) | Body::Requeue(_) => {}
-            Body::Call(_) | Body::InnerCall(_) | Body::Broadcast(_) | Body::FleetChange(_) | Body::FleetLogs(_) => {}
+            Body::Call(_) | Body::InnerCall(_) | Body::Broadcast(_) | Body::AppChange(_) | Body::AppLogs(_) => {}
             Body::History(_) | Body::Read(_) | Body::Publish(_) => {}
             cluster_request!() | node_message!() | job_listing!() | plain_answer!() => {}
         }

@@ -36,8 +36,8 @@ use mutirao_wire::course::{Payload, SUM_RANGE};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::{
-    Auth, AuthAnswer, Body, ErrorAnswer, JobId, JobRef, JobView, Message, Permission, RequestId, Role, ServiceName,
-    Turn, cluster_request, job_listing, node_message, plain_answer, work_request,
+    Auth, AuthAnswer, Body, ErrorAnswer, JobId, JobRef, JobView, Message, Permission, RequestId, RequestSeq, Role,
+    ServiceName, cluster_request, job_listing, node_message, plain_answer, work_request,
 };
 
 pub use self::neighbours::NeighbourLogin;
@@ -101,7 +101,7 @@ pub(crate) enum AccessVerdict {
 #[derive(Clone)]
 struct ReplyTarget {
     link: LinkId,
-    turn: Option<Turn>,
+    seq: Option<RequestSeq>,
     id: Option<RequestId>,
     task: &'static str,
 }
@@ -218,13 +218,13 @@ impl AccessGate<'_> {
 
     /// Checks an incoming message, and answers it here if it must not reach the core.
     #[inline(never)]
-    pub(super) fn admit(&mut self, slot: usize, turn: Option<Turn>, message: &mut Message) -> AccessVerdict {
+    pub(super) fn admit(&mut self, slot: usize, seq: Option<RequestSeq>, message: &mut Message) -> AccessVerdict {
         let Some(link) = self.sockets.connections.get(slot).map(|connection| connection.link) else {
             return AccessVerdict::Handled;
         };
         let rights = self.rights(slot);
         let now = wall_clock().as_secs();
-        let requester = ReplyTarget { link, turn, id: message.id.clone(), task: message.body.task() };
+        let requester = ReplyTarget { link, seq, id: message.id.clone(), task: message.body.task() };
         if let Err(error) = self.access.authority.recheck(&rights, now) {
             self.reply(&requester, Err(error));
             self.writer().disconnect_later(slot, "its token is no longer valid");
@@ -264,7 +264,7 @@ impl AccessGate<'_> {
             }
             (Err(_), Body::Error(_) | Body::HeartbeatAnswer(_) | Body::StatusAck(_)) => Ok(None),
             (Err(error), Body::Course(request)) => {
-                let forbidden = ForbiddenRequest { link, turn, id: requester.id, request: (**request).clone(), error };
+                let forbidden = ForbiddenRequest { link, seq, id: requester.id, request: (**request).clone(), error };
                 return AccessVerdict::Replace(Input::Forbidden(Box::new(forbidden)));
             }
             (Err(error), _) => Err(error),
@@ -350,7 +350,7 @@ impl AccessGate<'_> {
 
     /// Writes an answer, after removing the parts that its receiver must not see.
     #[inline]
-    pub(super) fn answer(&mut self, link: LinkId, turn: Turn, mut message: Option<&mut Message>) {
+    pub(super) fn answer(&mut self, link: LinkId, seq: RequestSeq, mut message: Option<&mut Message>) {
         if let Some(Message { body: page @ (job_listing!() | Body::HistoryAnswer(_)), .. }) = &mut message {
             self.access.hide_results_from(&mut self.sockets.connections, link, page, self.core.view());
         }
@@ -361,14 +361,14 @@ impl AccessGate<'_> {
         {
             users::hide_gpu_jobs(&mut page.workers, user);
         }
-        self.writer().answer(link, turn, message.as_deref());
+        self.writer().answer(link, seq, message.as_deref());
     }
 
     fn reply(&mut self, requester: &ReplyTarget, answer: Result<Option<Body>, ErrorAnswer>) {
         let named = |error| Some(Body::Error(Box::new(ErrorAnswer { task: requester.task.to_owned(), ..error })));
         let message = answer.unwrap_or_else(named).map(|body| Message { id: requester.id.clone(), body });
-        match (requester.link, requester.turn, message) {
-            (link, Some(turn), mut message) => self.answer(link, turn, message.as_mut()),
+        match (requester.link, requester.seq, message) {
+            (link, Some(seq), mut message) => self.answer(link, seq, message.as_mut()),
             (link, None, Some(message)) => self.send(link, &message),
             (_, None, None) => {}
         }
@@ -445,10 +445,10 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
         Body::Call(call) => method(&call.service, &call.method),
         Body::InnerCall(call) => method(&call.service, &call.method),
         Body::Broadcast(call) => method(&call.service, &call.method),
-        Body::FleetChange(_) | Body::FleetLogs(_) => rights.require_method("shell", "run"),
+        Body::AppChange(_) | Body::AppLogs(_) => rights.require_method("shell", "run"),
         // The answer contains the environment variables of apps, so a caller that is only trusted for its address must
         // not get it.
-        Body::FleetSync(_) if *rights == Rights::Open => rights.require_method("shell", "run"),
+        Body::AppSync(_) if *rights == Rights::Open => rights.require_method("shell", "run"),
         Body::Query { .. } => rights.require_method("query", "run"),
         Body::Course(it) if matches!(it.payload, Payload::Submit { .. }) => rights.require_method(SUM_RANGE, "run"),
         Body::BatchChange(change) => {

@@ -17,7 +17,7 @@ pub(super) fn permits(user: &str, body: &Body) -> Result<(), ErrorAnswer> {
         Body::Heartbeat(heartbeat) => heartbeat.presence.as_ref().is_some_and(|it| is_own(&it.server_id)),
         Body::HeartbeatAnswer(answer) => answer.presence.as_ref().is_some_and(|it| is_own(&it.server_id)),
         // The core attributes these messages to the worker that has registered on their connection.
-        Body::JobOutput(_) | Body::Progress(_) | Body::FleetSync(_) | Body::Withdrawal(_) => true,
+        Body::JobOutput(_) | Body::Progress(_) | Body::AppSync(_) | Body::Withdrawal(_) => true,
         Body::StatusAck(_) | Body::Error(_) => true,
         Body::InnerCall(_) => {
             return Err(forbidden(

@@ -22,8 +22,8 @@ use mutirao_wire::slots::CONFINED_METHOD;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     ABOUT_OWNER, Body, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, Json, LeaseAction, MAX_QUOTE, OPEN_PREFIX,
-    Permission, RetryRequest, Role, ServiceName, Submit, WhyQuery, WorkerView, cluster_request, destructure, is_shell,
-    job_listing, node_message, plain_answer, quote, work_request,
+    Permission, RetryRequest, Role, ServiceName, Submit, WhyQuery, WorkerView, cluster_request, is_shell, job_listing,
+    node_message, plain_answer, quote, work_request,
 };
 use serde_json::{Map, Value};
 
@@ -56,7 +56,7 @@ pub(super) fn set_owner(rights: &Rights, body: &mut Body) {
         (Body::Query { .. } | Body::Course(_) | Body::Publish(_) | Body::Read(_), _) => {}
         (Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) | Body::Retry(_) | Body::Why(_), _) => {}
         (Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Batch(_) | Body::BatchChange(_), _) => {}
-        (Body::Requeue(_) | Body::Timeline(_) | Body::History(_) | Body::FleetChange(_) | Body::FleetLogs(_), _) => {}
+        (Body::Requeue(_) | Body::Timeline(_) | Body::History(_) | Body::AppChange(_) | Body::AppLogs(_), _) => {}
         (Body::Call(_) | Body::InnerCall(_) | Body::Broadcast(_), _) => {}
         (cluster_request!() | node_message!() | job_listing!() | plain_answer!(), _) => {}
     }
@@ -83,7 +83,7 @@ pub(super) fn authorise(
         // A call would bypass fair share and the policies of workers, and a lock is of no use inside the sandbox.
         Body::Call(_) | Body::Lease(_) if user.is_sandboxed() => rights.require(permission)?,
         // Clients need these requests to find masters and services. They reveal nothing about other users.
-        Body::AuthQuestion | Body::Usage(_) | Body::Call(_) | Body::Calls | Body::WhereTo { .. } => {}
+        Body::AuthQuestion | Body::Usage(_) | Body::Call(_) | Body::Calls | Body::RedirectQuestion { .. } => {}
         Body::Nodes(_) | Body::NodesOffering(_) | Body::MembersQuestion | Body::ElectQuestion => {}
         // A machine's owner needs to see whether its worker has joined.
         Body::Workers { .. } if user.is_machine() => {}
@@ -193,11 +193,26 @@ fn authorise_job(
 ) -> Result<(), ErrorAnswer> {
     // A new option that names something of a user needs a check here. If it names a batch, `batch_names::resolve_job`
     // must resolve it too.
-    destructure! {
-        let JobOptions { batch, queue, files, variables, after } = options;
-        ignore batch_owner, retry_on_exit, copies, tree, local, needs, row, owner, checkpoint, stop_within, identity,
-            preemptible, lab_only
-    }
+    let JobOptions {
+        batch,
+        queue,
+        files,
+        variables,
+        after,
+        batch_owner: _,
+        retry_on_exit: _,
+        copies: _,
+        tree: _,
+        local: _,
+        needs: _,
+        row: _,
+        owner: _,
+        checkpoint: _,
+        stop_within: _,
+        identity: _,
+        preemptible: _,
+        lab_only: _,
+    } = options;
     if let Some(queue) = queue.as_ref().filter(|queue| !is_common_queue(queue)) {
         return Err(forbidden(format!(
             "the queue name `{queue}` is reserved for users' batches; choose a name without `__`"

@@ -12,7 +12,7 @@ use std::time::Duration;
 use mutirao_core::{CoreView, Input, Startup};
 use mutirao_loans::course;
 use mutirao_state_machine::course_state::CourseState;
-use mutirao_state_machine::{GroupWrite, JobWrite, LogTicket, StoredState, Ticket};
+use mutirao_state_machine::{GroupWrite, GroupWriteSeq, JobWrite, StoredState, WriteSeq};
 use mutirao_store::credit::CreditStore;
 use mutirao_store::guests::GuestWriter;
 use mutirao_store::peers::PeersStore;
@@ -152,7 +152,7 @@ impl NodeStores {
     /// Queues a write to the job store.
     pub(crate) fn write_job(
         &mut self,
-        ticket: Ticket,
+        seq: WriteSeq,
         write: Box<JobWrite>,
         core: &mut CoreDriver,
         scheduler: &mut LoopScheduler,
@@ -160,7 +160,7 @@ impl NodeStores {
         let may_wait = may_wait(&write, core.view());
         match &mut self.jobs {
             Some(jobs) => {
-                jobs.push(ticket, write);
+                jobs.push(seq, write);
                 if !may_wait {
                     self.must_flush = true;
                 } else if self.flush_at == Time::FAR {
@@ -170,16 +170,16 @@ impl NodeStores {
             }
             None => {
                 let reason = "this node was started without a job store".to_owned();
-                core.defer(Input::WriteFailed { from: ticket, through: ticket, reason });
+                core.defer(Input::WriteFailed { from: seq, through: seq, reason });
             }
         }
     }
 
     /// Queues a write to the group store.
-    pub(crate) fn write_group(&mut self, ticket: LogTicket, write: GroupWrite, core: &mut CoreDriver) {
+    pub(crate) fn write_group(&mut self, seq: GroupWriteSeq, write: GroupWrite, core: &mut CoreDriver) {
         match &mut self.group {
             Some(group) => {
-                group.push(ticket, write);
+                group.push(seq, write);
                 self.must_flush = true;
             }
             None => {

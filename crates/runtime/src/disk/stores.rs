@@ -3,7 +3,7 @@
 use std::io;
 
 use mutirao_core::Input;
-use mutirao_state_machine::{GroupWrite, JobWrite, LogTicket, Ticket};
+use mutirao_state_machine::{GroupWrite, GroupWriteSeq, JobWrite, WriteSeq};
 pub use mutirao_store::group::GroupNote;
 use mutirao_store::group::{GroupStore, GroupWriter};
 pub use mutirao_store::jobs::StoreNote;
@@ -25,7 +25,7 @@ pub trait JobsAtRest: Send {
 /// A running job store. Dropping it flushes the queued writes, subject to a timeout.
 pub trait Jobs: Send {
     /// Queues a write. Never blocks. Tickets are consecutive.
-    fn push(&mut self, ticket: Ticket, write: Box<JobWrite>);
+    fn push(&mut self, seq: WriteSeq, write: Box<JobWrite>);
     /// Makes all queued writes durable, as one batch. Never blocks. Called at most once per turn of the event loop.
     fn flush(&mut self);
 }
@@ -37,8 +37,8 @@ impl JobsAtRest for JobStore {
 }
 
 impl Jobs for JobWriter {
-    fn push(&mut self, ticket: Ticket, write: Box<JobWrite>) {
-        JobWriter::push(self, ticket, write);
+    fn push(&mut self, seq: WriteSeq, write: Box<JobWrite>) {
+        JobWriter::push(self, seq, write);
     }
 
     fn flush(&mut self) {
@@ -62,7 +62,7 @@ pub trait GroupAtRest: Send {
 /// A running group store. Dropping it flushes the queued writes, subject to a timeout.
 pub trait GroupLog: Send {
     /// Queues a write. Never blocks. Tickets are ascending.
-    fn push(&mut self, ticket: LogTicket, write: GroupWrite);
+    fn push(&mut self, seq: GroupWriteSeq, write: GroupWrite);
     /// Makes all queued writes durable, as one batch. Never blocks. Called at most once per turn of the event loop.
     fn flush(&mut self);
 }
@@ -74,8 +74,8 @@ impl GroupAtRest for GroupStore {
 }
 
 impl GroupLog for GroupWriter {
-    fn push(&mut self, ticket: LogTicket, write: GroupWrite) {
-        GroupWriter::push(self, ticket, write);
+    fn push(&mut self, seq: GroupWriteSeq, write: GroupWrite) {
+        GroupWriter::push(self, seq, write);
     }
 
     fn flush(&mut self) {

@@ -159,11 +159,11 @@ impl Reactor {
             }
             Output::Answer {
                 link,
-                turn,
+                seq,
                 message: Some(mutirao_wire::Message { id, body: Body::BatchAnswer(answer) }),
-            } if !answer.sets.is_empty() || answer.lost.is_some() => self.finish_batch_answer(link, turn, id, answer),
-            Output::Answer { link, turn, mut message } => self.gate().answer(link, turn, message.as_mut()),
-            Output::Postpone { link, turn } => self.writer().postpone(link, turn),
+            } if !answer.sets.is_empty() || answer.lost.is_some() => self.finish_batch_answer(link, seq, id, answer),
+            Output::Answer { link, seq, mut message } => self.gate().answer(link, seq, message.as_mut()),
+            Output::Postpone { link, seq } => self.writer().postpone(link, seq),
             Output::Open { link, address, within } => {
                 let refused = self.sockets.dial(link, address, within, self.poller.registry(), &mut self.scheduler);
                 self.core.deferred.extend(refused);
@@ -188,8 +188,8 @@ impl Reactor {
                 };
                 self.observers.log(level, text);
             }
-            Output::Write { ticket, write } => self.disk.write_job(ticket, write, &mut self.core, &mut self.scheduler),
-            Output::WriteGroup { ticket, write } => self.disk.write_group(ticket, write, &mut self.core),
+            Output::Write { seq, write } => self.disk.write_job(seq, write, &mut self.core, &mut self.scheduler),
+            Output::WriteGroup { seq, write } => self.disk.write_group(seq, write, &mut self.core),
             Output::Start(run) => self.start_run(*run),
             Output::StopRun { run } => {
                 self.files.stop_transfers(run);
@@ -248,7 +248,7 @@ impl Reactor {
                 answer.secrets = self.access.authority.secret.iter().flat_map(|secret| secret.fingerprints()).collect();
                 answer.udp = self.datagrams.why_no_gossip().unwrap_or(answer.udp);
             }
-            Body::FleetOrders(answer) => self.transfers(|transfers| transfers.add_tickets(answer)),
+            Body::AppOrders(answer) => self.transfers(|transfers| transfers.add_tickets(answer)),
             Body::DiskAnswer(answer) => answer.free = self.disk.free_bytes(),
             Body::ExpiryAnswer(answer) => {
                 let with_callers = link == OWN_LINK || self.gate().may_read(link);

@@ -10,7 +10,7 @@ use std::io::ErrorKind;
 
 use mutirao_core::Input;
 use mutirao_transport::stream::LINGER_BYTES;
-use mutirao_wire::{Body, CloseReason, Decoded, Message, Permission, SniffedProtocol, Turn};
+use mutirao_wire::{Body, CloseReason, Decoded, Message, Permission, RequestSeq, SniffedProtocol};
 
 use super::reactor::Reactor;
 use crate::access::{AccessVerdict, HandshakeStep};
@@ -292,9 +292,9 @@ impl Reactor {
                     return;
                 }
                 let Some(connection) = self.sockets.connections.get(slot) else { return };
-                let turn = refusal.as_deref().and_then(|refusal| connection.session.take_turn(refusal));
+                let seq = refusal.as_deref().and_then(|refusal| connection.session.number_request(refusal));
                 let link = connection.link;
-                self.pass_input(Input::Ignored { link, turn, why, line, refusal });
+                self.pass_input(Input::Ignored { link, seq, why, line, refusal });
             }
             Decoded::Close(reason) => self.disconnect(slot, explain(reason)),
         }
@@ -309,15 +309,15 @@ impl Reactor {
         self.core.heartbeats += connection.session.take_heartbeats();
         self.sockets.messages_read += 1;
         self.metrics.lines_received(1);
-        let turn = connection.session.take_turn(&message);
-        if self.access.is_active && !self.admit(slot, turn, &mut message) {
+        let seq = connection.session.number_request(&message);
+        if self.access.is_active && !self.admit(slot, seq, &mut message) {
             return;
         }
-        if turn.is_none() && self.queries.take_answer(link, &message, self.scheduler.now) {
+        if seq.is_none() && self.queries.take_answer(link, &message, self.scheduler.now) {
             return;
         }
-        let input = match turn {
-            Some(turn) => Input::Request { link, turn, message },
+        let input = match seq {
+            Some(seq) => Input::Request { link, seq, message },
             None => Input::Message { link, message },
         };
         self.pass_in_burst(input);
@@ -325,8 +325,8 @@ impl Reactor {
 
     /// Runs the access check on a message. Returns whether the message is passed to the core.
     #[inline(never)]
-    pub(super) fn admit(&mut self, slot: usize, turn: Option<Turn>, message: &mut Message) -> bool {
-        let verdict = self.gate().admit(slot, turn, message);
+    pub(super) fn admit(&mut self, slot: usize, seq: Option<RequestSeq>, message: &mut Message) -> bool {
+        let verdict = self.gate().admit(slot, seq, message);
         let passes = matches!(verdict, AccessVerdict::Pass | AccessVerdict::PassAfter(_));
         if let AccessVerdict::PassAfter(input) | AccessVerdict::Replace(input) = verdict {
             self.pass_input(input);

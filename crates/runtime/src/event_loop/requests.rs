@@ -5,7 +5,7 @@ use mutirao_auth::Rights;
 use mutirao_core::Input;
 use mutirao_http::{NodeListing, PendingAction, Response};
 use mutirao_state_machine::LinkId;
-use mutirao_wire::{Address, Body, Message, ServerId, Turn};
+use mutirao_wire::{Address, Body, Message, RequestSeq, ServerId};
 
 use super::reactor::Reactor;
 use crate::dashboard::DashboardQuery;
@@ -68,17 +68,17 @@ impl Reactor {
 
     /// Passes an HTTP client's request to the core, or forwards it to the master `at`.
     fn serve_task(&mut self, slot: usize, link: LinkId, at: Option<&ServerId>, request: Body) {
-        let turn = Turn::ANY;
+        let seq = RequestSeq::ANY;
         let mut message = Message::plain(request);
         // Record the caller here as well as in `admit`, which is skipped when access control is off. A proxy may report
         // its certificate's expiry even then.
         self.gate().record_caller(slot, &message.body);
         // Each request on a connection has its own rights.
         self.access.is_active |= self.gate().rights(slot) != Rights::All;
-        if !self.announce_to_core(slot) || (self.access.is_active && !self.admit(slot, Some(turn), &mut message)) {
+        if !self.announce_to_core(slot) || (self.access.is_active && !self.admit(slot, Some(seq), &mut message)) {
             return;
         }
-        let Some(master) = at else { return self.pass_in_burst(Input::Request { link, turn, message }) };
+        let Some(master) = at else { return self.pass_in_burst(Input::Request { link, seq, message }) };
         if let Some((to_master, purpose)) = self.relay().admit(slot, link, master, &message.body) {
             self.send_query(Some(to_master), message.body, purpose);
         }

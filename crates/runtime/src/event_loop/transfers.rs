@@ -17,7 +17,7 @@ use mutirao_transport::Certificates;
 use mutirao_wire::batch::BatchAnswer;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Message, RequestId, Turn};
+use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Message, RequestId, RequestSeq};
 
 use super::driver::CoreDriver;
 use super::mailbox::MailboxSender;
@@ -65,7 +65,7 @@ impl Reactor {
     pub(super) fn finish_batch_answer(
         &self,
         link: LinkId,
-        turn: Turn,
+        seq: RequestSeq,
         id: Option<RequestId>,
         answer: Box<BatchAnswer>,
     ) {
@@ -74,7 +74,7 @@ impl Reactor {
                 let detail = format!("cannot read or delete the files of the batch: {error}");
                 Body::Error(Box::new(ErrorAnswer::new("BATCH", ErrorCode::StoreFailed, detail)))
             });
-            reactor.gate().answer(link, turn, Some(&mut Message { id, body }));
+            reactor.gate().answer(link, seq, Some(&mut Message { id, body }));
         });
     }
 }

@@ -6,7 +6,7 @@ use std::io;
 use mutirao_core::Input;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, Message, Session, Turn};
+use mutirao_wire::{Body, Message, RequestSeq, Session};
 
 use super::Sockets;
 use super::connection::ConnectionPhase;
@@ -27,13 +27,13 @@ impl MessageWriter<'_> {
 
     /// Sends the response to a request, in request order. `None` completes the request without a response.
     #[inline]
-    pub(crate) fn answer(&mut self, link: LinkId, turn: Turn, message: Option<&Message>) {
-        self.write_to(link, message, |session, out| session.answer(turn, message, out));
+    pub(crate) fn answer(&mut self, link: LinkId, seq: RequestSeq, message: Option<&Message>) {
+        self.write_to(link, message, |session, out| session.answer(seq, message, out));
     }
 
     /// Allows responses to later requests to be sent before the response to this one.
-    pub(crate) fn postpone(&mut self, link: LinkId, turn: Turn) {
-        self.write_to(link, None, |session, out| session.postpone(turn, out));
+    pub(crate) fn postpone(&mut self, link: LinkId, seq: RequestSeq) {
+        self.write_to(link, None, |session, out| session.postpone(seq, out));
     }
 
     /// Closes a connection once its output is flushed. The core is notified at the end of this loop iteration.

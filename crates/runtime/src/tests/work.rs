@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex};
 use mio::Events;
 use mutirao_core::Input;
 use mutirao_service::Report;
-use mutirao_state_machine::{JobNumber, JobWrite, LinkId, Outcome, Output, Run, RunId, Ticket, WorkerConfig};
+use mutirao_state_machine::{JobNumber, JobWrite, LinkId, Outcome, Output, Run, RunId, WorkerConfig, WriteSeq};
 use mutirao_wire::{
-    Attempt, Body, Datagram, JobId, JobOutput, JobStop, Json, MAX_WAITING, Message, Role, ServiceName, ServiceOffer,
-    StatusAck, Stream, Turn, Watch,
+    Attempt, Body, Datagram, JobId, JobOutput, JobStop, Json, MAX_WAITING, Message, RequestSeq, Role, ServiceName,
+    ServiceOffer, StatusAck, Stream, Watch,
 };
 
 use super::*;
@@ -117,14 +117,14 @@ impl LoopFixture {
     }
 
     /// Registers `count` unanswered requests on this connection.
-    fn add_pending_requests(&mut self, slot: usize, count: u32) -> Vec<Turn> {
+    fn add_pending_requests(&mut self, slot: usize, count: u32) -> Vec<RequestSeq> {
         let session = &mut self.reactor.sockets.connections.get(slot).unwrap().session;
-        (0..count).map(|_| session.take_turn(&Message::plain(Body::Load)).unwrap()).collect()
+        (0..count).map(|_| session.number_request(&Message::plain(Body::Load)).unwrap()).collect()
     }
 
     /// Completes these requests without an answer.
-    fn answer(&mut self, link: LinkId, turns: impl IntoIterator<Item = Turn>) {
-        turns.into_iter().for_each(|turn| self.reactor.perform(Output::Answer { link, turn, message: None }));
+    fn answer(&mut self, link: LinkId, turns: impl IntoIterator<Item = RequestSeq>) {
+        turns.into_iter().for_each(|seq| self.reactor.perform(Output::Answer { link, seq, message: None }));
     }
 }
 
@@ -353,8 +353,8 @@ impl JobsAtRest for FakeJobs {
 }
 
 impl Jobs for FakeWriter {
-    fn push(&mut self, ticket: Ticket, _: Box<JobWrite>) {
-        self.0.send(StoreCall::Push(ticket.0)).unwrap();
+    fn push(&mut self, seq: WriteSeq, _: Box<JobWrite>) {
+        self.0.send(StoreCall::Push(seq.0)).unwrap();
     }
     fn flush(&mut self) {
         self.0.send(StoreCall::Flush).unwrap();
@@ -367,8 +367,8 @@ impl Drop for FakeWriter {
     }
 }
 
-fn write(ticket: u64) -> Output {
-    Output::Write { ticket: Ticket(ticket), write: Box::new(JobWrite::Remove { number: JobNumber(ticket) }) }
+fn write(seq: u64) -> Output {
+    Output::Write { seq: WriteSeq(seq), write: Box::new(JobWrite::Remove { number: JobNumber(seq) }) }
 }
 
 #[test]
@@ -377,17 +377,17 @@ fn the_writes_of_a_turn_become_durable_together_and_their_results_arrive_in_orde
     let (voice, voices) = channel();
     let mut fixture = LoopFixture::new(|settings| settings.jobs = Some(Box::new(FakeJobs(asked, voice))));
     let notify = voices.recv().unwrap();
-    (1..=3).for_each(|ticket| fixture.reactor.perform(write(ticket)));
+    (1..=3).for_each(|seq| fixture.reactor.perform(write(seq)));
     fixture.turn();
     fixture.turn();
     let all: Vec<StoreCall> = saw.try_iter().collect();
     assert_eq!(all, [StoreCall::Push(1), StoreCall::Push(2), StoreCall::Push(3), StoreCall::Flush]);
     fixture.take_inputs();
-    let failed = |ticket| StoreNote::Failed { from: Ticket(ticket), through: Ticket(ticket), reason: "full".into() };
+    let failed = |seq| StoreNote::Failed { from: WriteSeq(seq), through: WriteSeq(seq), reason: "full".into() };
     let teller = thread::spawn(move || {
-        for ticket in (2..10_000).step_by(2) {
-            notify(failed(ticket - 1));
-            notify(StoreNote::Written { through: Ticket(ticket) });
+        for seq in (2..10_000).step_by(2) {
+            notify(failed(seq - 1));
+            notify(StoreNote::Written { through: WriteSeq(seq) });
         }
     });
     let mut inputs = Vec::new();
@@ -429,7 +429,7 @@ fn a_hanging_disk_is_reported_to_the_submitter_and_the_job_exists_once_written()
     wait_for_event(&events, EventKind::StoreSlow);
     let jobs = ask(r#"{"TASK":"JOBS"}"#);
     assert!(jobs.contains("\"QUEUED\":0,") && jobs.contains("\"DISK\":\"the disk is slow: "), "{jobs}");
-    notify(StoreNote::Written { through: Ticket(1) });
+    notify(StoreNote::Written { through: WriteSeq(1) });
     wait_for_event(&events, EventKind::StoreWell);
     let known = ask(r#"{"TASK":"SUBMIT","SERVICE":"sleep","KEY":"k"}"#);
     assert!(known.contains("\"DUPLICATE\":true") && known.contains("\"STATUS\":\"QUEUED\""), "{known}");
@@ -446,7 +446,7 @@ fn without_a_store_a_write_fails_and_without_services_a_run_does() {
         inputs.extend(fixture.take_inputs());
         inputs.len() == 2
     });
-    assert!(matches!(&inputs[0], Input::WriteFailed { from: Ticket(1), through: Ticket(1), .. }), "{inputs:?}");
+    assert!(matches!(&inputs[0], Input::WriteFailed { from: WriteSeq(1), through: WriteSeq(1), .. }), "{inputs:?}");
     assert!(
         matches!(&inputs[1], Input::Finished { run: RunId(7), outcome: Outcome::Failed { retry: true, .. } }),
         "{inputs:?}"
@@ -679,7 +679,7 @@ fn shutdown_does_not_deadlock_with_threads_that_wait_for_the_loop() {
                 if !going.load(Ordering::Relaxed) {
                     return;
                 }
-                notify(StoreNote::Written { through: Ticket(through) });
+                notify(StoreNote::Written { through: WriteSeq(through) });
                 thread::yield_now();
             }
         });

@@ -12,7 +12,7 @@ use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::{OutboundRequest, RequestFailure, RequestOutcome, RequestPolicy, RequestTracker};
 use mutirao_state_machine::{Effect, LinkId, StateMachine};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ErrorAnswer, ErrorCode, JobOptions, Message, RequestId, ServerId, Submit, literal};
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, JobOptions, Message, RequestId, ServerId, Submit};
 
 use super::peer_polls::PeerPolls;
 use crate::access::hide_results;
@@ -163,7 +163,7 @@ impl QueryRelay<'_> {
         let may_be_command = |submit: &Submit| submit.key.is_some() || submit.service.as_str() == "shell";
         let may_touch_commands = match request {
             Body::Submit(submission) => {
-                let asked = literal!(JobOptions { owner: None, ..submission.options.clone() });
+                let asked = JobOptions { owner: None, ..submission.options.clone() };
                 asked != JobOptions::default() || may_be_command(&submission.submit)
             }
             other => {

@@ -4,7 +4,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use mutirao_auth::{Revocations, Secret};
-use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, Ticket};
+use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, WriteSeq};
 use mutirao_wire::{Durability, Json, ServerId, ServiceName};
 
 use super::*;
@@ -56,9 +56,9 @@ impl BackupFixture {
             key: Some(format!("private-{}", self.stored).into()),
         };
         let number = JobNumber::new(self.recovered.boot, self.stored).unwrap();
-        self.writer.push(Ticket(self.stored), Box::new(JobWrite::Put { number, spec }));
+        self.writer.push(WriteSeq(self.stored), Box::new(JobWrite::Put { number, spec }));
         self.writer.flush();
-        assert_eq!(self.notes.recv().unwrap(), StoreNote::Written { through: Ticket(self.stored) });
+        assert_eq!(self.notes.recv().unwrap(), StoreNote::Written { through: WriteSeq(self.stored) });
     }
 }
 

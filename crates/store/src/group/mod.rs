@@ -40,7 +40,7 @@ mod writer;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
-use mutirao_state_machine::{LogTicket, StoredGroup};
+use mutirao_state_machine::{GroupWriteSeq, StoredGroup};
 use mutirao_wire::{GroupId, ServerId};
 use uuid::Uuid;
 pub use writer::GroupWriter;
@@ -63,7 +63,7 @@ pub enum GroupNote {
     /// Every write up to the sequence number `through` is durable.
     Written {
         /// The ticket of the last durable write.
-        through: LogTicket,
+        through: GroupWriteSeq,
     },
     /// Writes cannot be stored. They are retried, and none is reported as written meanwhile. This is sent once, and not
     /// again until after a [`GroupNote::Well`].

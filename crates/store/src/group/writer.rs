@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
-use mutirao_state_machine::{GroupWrite, LogTicket};
+use mutirao_state_machine::{GroupWrite, GroupWriteSeq};
 
 use super::log::GroupLogFile;
 use super::{GROUP, GroupNote};
@@ -15,7 +15,7 @@ use crate::log::writer::{LogBackend, LogWriter};
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The handle for sending writes to the group log's writer thread.
-pub type GroupWriter = LogWriter<LogTicket, GroupWrite>;
+pub type GroupWriter = LogWriter<GroupWriteSeq, GroupWrite>;
 
 /// Starts the thread. Without a log, every write is reported as written at once.
 pub(super) fn start<D: LogDisk + Send + 'static>(
@@ -35,23 +35,23 @@ struct GroupThread<D, T> {
     log: GroupLogFile<D>,
     notify: T,
     /// The ticket of the last write that is buffered but not yet persisted.
-    last_buffered: Option<LogTicket>,
+    last_buffered: Option<GroupWriteSeq>,
     /// Whether the last batch failed. Only the first of consecutive failures is reported.
     failing: bool,
     /// Set once a write has contradicted earlier ones. No further writes are stored.
     is_poisoned: bool,
 }
 
-impl<D: LogDisk, T: Fn(GroupNote)> LogBackend<LogTicket, GroupWrite> for GroupThread<D, T> {
-    fn store(&mut self, waiting: &mut VecDeque<(LogTicket, GroupWrite)>) -> Option<Duration> {
+impl<D: LogDisk, T: Fn(GroupNote)> LogBackend<GroupWriteSeq, GroupWrite> for GroupThread<D, T> {
+    fn store(&mut self, waiting: &mut VecDeque<(GroupWriteSeq, GroupWrite)>) -> Option<Duration> {
         while !self.is_poisoned
             && !self.log.is_batch_full()
-            && let Some((ticket, write)) = waiting.pop_front()
+            && let Some((seq, write)) = waiting.pop_front()
         {
             match self.log.enqueue(write) {
-                Ok(()) => self.last_buffered = Some(ticket),
+                Ok(()) => self.last_buffered = Some(seq),
                 Err(what) => {
-                    let reason = format!("write {} cannot be stored: {what}", ticket.0);
+                    let reason = format!("write {} cannot be stored: {what}", seq.0);
                     log::error!("group: {reason}; the cluster state is no longer being saved; restart this node");
                     self.is_poisoned = true;
                     (self.notify)(GroupNote::Trouble { reason });

@@ -8,7 +8,7 @@
 //! old one ends.
 
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::{JobNumber, JobWrite, Ticket};
+use mutirao_state_machine::{JobNumber, JobWrite, WriteSeq};
 use mutirao_wire::ServerId;
 
 use super::frame::{self, FRAME_HEAD_BYTES, JobsFormat, SegmentHeader};
@@ -60,7 +60,7 @@ pub(super) struct JobLog<D> {
 impl<D: LogDisk> JobLog<D> {
     /// Atomically stores a prefix of `writes` as one batch. `now` is the wall clock time. Returns the number of writes
     /// consumed (at least one) and the result. Call [`JobLog::finalise_failure`] before reporting an error.
-    pub(super) fn commit(&mut self, writes: &[(Ticket, Box<JobWrite>)], now: u64) -> (usize, Result<(), String>) {
+    pub(super) fn commit(&mut self, writes: &[(WriteSeq, Box<JobWrite>)], now: u64) -> (usize, Result<(), String>) {
         if let Err(error) = self.rotate_if_needed() {
             return (writes.len(), Err(error.into()));
         }
@@ -196,7 +196,7 @@ impl<D: LogDisk> JobLog<D> {
     }
 
     /// Encodes a prefix of `writes` into the frame and updates the index. Returns the number of writes consumed.
-    fn encode(&mut self, writes: &[(Ticket, Box<JobWrite>)], now: u64) -> usize {
+    fn encode(&mut self, writes: &[(WriteSeq, Box<JobWrite>)], now: u64) -> usize {
         for (consumed, (_, write)) in writes.iter().enumerate() {
             if self.frame.len() >= self.sizes.max_batch {
                 return consumed;

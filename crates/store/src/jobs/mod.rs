@@ -52,7 +52,7 @@ use std::path::Path;
 
 pub use boot::mark_caught_up;
 pub(super) use boot::{BOOT, file_identity, remove_witnesses};
-use mutirao_state_machine::{RestoreHistory, StoredJob, Ticket};
+use mutirao_state_machine::{RestoreHistory, StoredJob, WriteSeq};
 use mutirao_wire::{Durability, ServerId};
 pub(super) use recover::convert;
 pub use salvage::{LogGap, SalvageReport, salvage};
@@ -89,14 +89,14 @@ pub enum StoreNote {
     /// Every write up to the sequence number `through` is as durable as configured, except those reported as failed.
     Written {
         /// The ticket of the last completed write.
-        through: Ticket,
+        through: WriteSeq,
     },
     /// A range of writes has failed. None of them will be recovered after a restart.
     Failed {
         /// The ticket of the first failed write.
-        from: Ticket,
+        from: WriteSeq,
         /// The ticket of the last failed write.
-        through: Ticket,
+        through: WriteSeq,
         /// A human-readable reason.
         reason: String,
     },

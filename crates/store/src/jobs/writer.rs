@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use mutirao_state_machine::{JobWrite, Ticket};
+use mutirao_state_machine::{JobWrite, WriteSeq};
 
 use super::log::JobLog;
 use super::{JOBS, StoreNote};
@@ -15,7 +15,7 @@ use crate::log::writer::{LogBackend, LogWriter};
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The handle for sending writes to the job log's writer thread.
-pub type JobWriter = LogWriter<Ticket, Box<JobWrite>>;
+pub type JobWriter = LogWriter<WriteSeq, Box<JobWrite>>;
 
 /// Starts the thread. Without a log, every write is reported as stored at once.
 pub(super) fn start<D: LogDisk + Send + 'static>(
@@ -38,8 +38,8 @@ struct JobThread<D, T> {
     failing: bool,
 }
 
-impl<D: LogDisk, T: Fn(StoreNote)> LogBackend<Ticket, Box<JobWrite>> for JobThread<D, T> {
-    fn store(&mut self, waiting: &mut VecDeque<(Ticket, Box<JobWrite>)>) -> Option<Duration> {
+impl<D: LogDisk, T: Fn(StoreNote)> LogBackend<WriteSeq, Box<JobWrite>> for JobThread<D, T> {
+    fn store(&mut self, waiting: &mut VecDeque<(WriteSeq, Box<JobWrite>)>) -> Option<Duration> {
         if self.pending_failure.is_none() && !waiting.is_empty() {
             let writes = waiting.make_contiguous();
             let (taken, result) = self.log.commit(writes, now());

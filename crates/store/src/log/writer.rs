@@ -76,8 +76,8 @@ impl<T: Send + 'static, W: Send + 'static> LogWriter<T, W> {
 
 impl<T, W> LogWriter<T, W> {
     /// Adds one write. It is not stored before [`LogWriter::flush`].
-    pub fn push(&mut self, ticket: T, write: W) {
-        self.buffered.push((ticket, write));
+    pub fn push(&mut self, seq: T, write: W) {
+        self.buffered.push((seq, write));
     }
 
     /// Hands over all pushed writes without waiting. The event loop calls this once per iteration. Does nothing if

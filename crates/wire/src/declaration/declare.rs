@@ -130,25 +130,6 @@ macro_rules! declare {
             use $crate::declaration::parts::{FieldError, JsonParts};
             use $crate::declaration::schema::{FieldSchema, Schema, field};
 
-            #[allow(missing_docs, dead_code, unreachable_pub, reason = "only `literal!` names the twin")]
-            pub struct Twin {
-                $( pub $field: $type ),+
-            }
-
-            #[allow(dead_code, unreachable_pub, reason = "structs that only this crate builds need no twin")]
-            impl Twin {
-                #[doc(hidden)]
-                #[inline]
-                pub fn build(self) -> $name {
-                    $name { $( $field: self.$field ),+ }
-                }
-            }
-
-            #[doc(hidden)]
-            impl $crate::HasTwin for $name {
-                type Twin = Twin;
-            }
-
             impl Declared for $name {
                 const KEYS: &'static [&'static str] = &[$($key, $($also,)*)+];
                 const FIELDS: &'static [FieldSchema] =

@@ -11,7 +11,6 @@ pub(crate) mod declare;
 pub(crate) mod field_types;
 pub(crate) mod fields;
 pub(crate) mod json_object;
-pub(crate) mod literal;
 pub(crate) mod parts;
 pub(crate) mod scan;
 pub mod schema;

@@ -329,7 +329,7 @@ fn a_bare_job_task_asks_for_its_usage() {
     }
     assert_eq!(body(r#"{"TASK":"CALL"}"#), Body::Calls);
     assert_eq!(body(r#"{"TASK":"JOBS"}"#), Body::Jobs(Box::default()));
-    assert_eq!(body(r#"{"TASK":"REDIRECT"}"#), Body::WhereTo { hops: 0 });
+    assert_eq!(body(r#"{"TASK":"REDIRECT"}"#), Body::RedirectQuestion { hops: 0 });
     assert_eq!(body(r#"{"TASK":"WORKERS"}"#), Body::Workers { after: None });
 }
 

@@ -69,7 +69,7 @@ pub(super) fn disposition(body: &Body, side: LinkSide) -> Disposition {
         (Body::LoanAnswer(_), Accepted) => Disposition::Stray,
         // On a worker's link to its master, REDIRECT is a third-party master's command, not a query. That master would
         // not understand an answer.
-        (Body::WhereTo { .. }, OpenedAsWorker) => Disposition::Stray,
+        (Body::RedirectQuestion { .. }, OpenedAsWorker) => Disposition::Stray,
         _ => Disposition::Deliver,
     }
 }

@@ -543,9 +543,11 @@ impl Edge {
                 Body::Course(envelope) => matches!(envelope.payload, Payload::Unreadable { .. }),
                 Body::Version1(line) => line.read().1.is_err(),
                 // Some programs repeat the task in their error messages, which then look like valid requests.
-                Body::Heartbeat(_) | Body::Load | Body::WhereTo { .. } | Body::ElectQuestion | Body::KeepAlive => {
-                    guess::is_error(line)
-                }
+                Body::Heartbeat(_)
+                | Body::Load
+                | Body::RedirectQuestion { .. }
+                | Body::ElectQuestion
+                | Body::KeepAlive => guess::is_error(line),
                 _ => false,
             },
             // Native programs never answer an error.

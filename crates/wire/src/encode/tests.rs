@@ -346,7 +346,7 @@ fn job_body() -> impl Strategy<Value = Body> {
         Just(Body::Calls),
         (server_id(), vec(instance, 0..3))
             .prop_map(|(server_id, instances)| Body::CallsAnswer { server_id, instances }),
-        any::<u32>().prop_map(|hops| Body::WhereTo { hops }),
+        any::<u32>().prop_map(|hops| Body::RedirectQuestion { hops }),
         (select(vec!["CALL", "SUBMIT", "REDIRECT"]), address(), any::<u32>(), any::<String>()).prop_map(
             |(task, target, hops, reason)| Body::Redirect(Box::new(Redirect {
                 task: task.to_owned(),

@@ -3,8 +3,8 @@
 //!
 //! ```text
 //!   while let Some(decoded) = session.poll(.., &mut bytes, now, &mut out) {
-//!       // for a message: get its sequence number (turn), then handle it
-//!       let turn = session.take_turn(&message);
+//!       // for a message: get its sequence number (seq), then handle it
+//!       let seq = session.number_request(&message);
 //!   }
 //!   session.answer(turn, Some(&message), &mut out)     in any order; answers are written in request order
 //!   session.send(&message, &mut out)                   unsolicited messages are written immediately
@@ -27,16 +27,16 @@ const MAX_BUFFERED_BYTES: usize = 1 << 20;
 
 /// The sequence number of a request on its connection. Answers are sent in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Turn(NonZeroU64);
+pub struct RequestSeq(NonZeroU64);
 
-impl Turn {
+impl RequestSeq {
     /// The placeholder sequence number for a request that may be answered out of order, such as one with an `ID`.
-    pub const ANY: Turn = Turn(NonZeroU64::MAX);
+    pub const ANY: RequestSeq = RequestSeq(NonZeroU64::MAX);
 
     /// Wraps a sequence number, counted from 1. Returns `None` for 0.
-    pub const fn new(number: u64) -> Option<Turn> {
+    pub const fn new(number: u64) -> Option<RequestSeq> {
         match NonZeroU64::new(number) {
-            Some(number) => Some(Turn(number)),
+            Some(number) => Some(RequestSeq(number)),
             None => None,
         }
     }
@@ -52,7 +52,7 @@ pub struct Session {
     edge: Edge,
     /// Allocated only when a request is first passed on to the node, because there may be tens of thousands of idle
     /// connections.
-    turns: Option<Box<AnswerOrder>>,
+    order: Option<Box<AnswerOrder>>,
 }
 
 /// The reorder buffer that keeps a connection's answers in request order.
@@ -89,7 +89,7 @@ impl Session {
     }
 
     fn new(edge: Edge) -> Session {
-        Session { edge, turns: None }
+        Session { edge, order: None }
     }
 
     /// Detects the connection's protocol from the buffered bytes followed by `input`, and returns it with the buffered
@@ -132,47 +132,47 @@ impl Session {
     /// Registers a request for the core, and returns its sequence number. `None` on an outbound connection, where no
     /// order is kept. Every turn must be completed with [`Session::answer`].
     #[inline]
-    pub fn take_turn(&mut self, message: &Message) -> Option<Turn> {
+    pub fn number_request(&mut self, message: &Message) -> Option<RequestSeq> {
         if self.edge.is_outbound() {
             return None;
         }
-        let turns = self.turns.get_or_insert_default();
-        turns.waiting += 1;
-        turns.update_full();
+        let order = self.order.get_or_insert_default();
+        order.waiting += 1;
+        order.update_full();
         if message.id.is_some() {
-            return Some(Turn::ANY);
+            return Some(RequestSeq::ANY);
         }
-        turns.last_issued += 1;
-        Turn::new(turns.last_issued)
+        order.last_issued += 1;
+        RequestSeq::new(order.last_issued)
     }
 
-    /// Completes the request numbered `turn`. `message` is its answer, if it has one. Appends to `out` every answer
+    /// Completes the request numbered `seq`. `message` is its answer, if it has one. Appends to `out` every answer
     /// that no longer waits for an earlier one.
     #[inline]
-    pub fn answer(&mut self, turn: Turn, message: Option<&Message>, out: &mut Vec<u8>) {
-        let turns = self.turns.get_or_insert_default();
-        debug_assert!(turns.waiting > 0, "{turn:?} was given back twice");
-        turns.waiting = turns.waiting.saturating_sub(1);
+    pub fn answer(&mut self, seq: RequestSeq, message: Option<&Message>, out: &mut Vec<u8>) {
+        let order = self.order.get_or_insert_default();
+        debug_assert!(order.waiting > 0, "{seq:?} was given back twice");
+        order.waiting = order.waiting.saturating_sub(1);
         match message {
-            Some(message) if turn != Turn::ANY && turn.number() != turns.completed + 1 => {
+            Some(message) if seq != RequestSeq::ANY && seq.number() != order.completed + 1 => {
                 // Encode the answer now, because a later request may change the format in which the peer is answered.
                 let mut bytes = Vec::new();
                 self.edge.render(message, &mut bytes);
-                turns.buffer(turn.number(), &bytes);
+                order.buffer(seq.number(), &bytes);
             }
             Some(message) => {
                 self.edge.render(message, out);
-                turns.complete(turn, out);
+                order.complete(seq, out);
             }
-            None => turns.postpone(turn, out),
+            None => order.postpone(seq, out),
         }
-        turns.update_full();
+        order.update_full();
     }
 
     /// Takes a request out of the answer order, so that later answers need not wait for it. Answer it afterwards with
-    /// [`Turn::ANY`].
-    pub fn postpone(&mut self, turn: Turn, out: &mut Vec<u8>) {
-        self.turns.get_or_insert_default().postpone(turn, out);
+    /// [`RequestSeq::ANY`].
+    pub fn postpone(&mut self, seq: RequestSeq, out: &mut Vec<u8>) {
+        self.order.get_or_insert_default().postpone(seq, out);
     }
 
     /// Appends a message that is not an answer to a request.
@@ -182,12 +182,12 @@ impl Session {
 
     /// Whether any request is still unanswered.
     pub fn is_waiting(&self) -> bool {
-        self.turns.as_ref().is_some_and(|turns| turns.waiting > 0)
+        self.order.as_ref().is_some_and(|order| order.waiting > 0)
     }
 
     /// Whether reading must pause because too many requests or buffered answers are pending.
     pub fn is_full(&self) -> bool {
-        self.turns.as_ref().is_some_and(|turns| turns.full)
+        self.order.as_ref().is_some_and(|order| order.full)
     }
 
     /// The number of plain heartbeats that the codec has answered itself since the last call.
@@ -209,7 +209,7 @@ impl Session {
 
     /// The heap memory used by a partial line and by buffered answers, in bytes.
     pub fn heap_bytes(&self) -> usize {
-        self.edge.heap_bytes() + self.turns.as_ref().map_or(0, |turns| turns.buffered_bytes)
+        self.edge.heap_bytes() + self.order.as_ref().map_or(0, |order| order.buffered_bytes)
     }
 
     /// Runs the codec. Answers that it produces itself are written now, or queued behind earlier pending answers.
@@ -219,7 +219,7 @@ impl Session {
         mut decode: impl FnMut(&mut Edge, &mut Vec<u8>) -> Option<Decoded>,
     ) -> Option<Decoded> {
         loop {
-            let in_order = self.turns.as_ref().is_none_or(|turns| turns.completed == turns.last_issued);
+            let in_order = self.order.as_ref().is_none_or(|order| order.completed == order.last_issued);
             let mut deferred = Vec::new();
             let decoded = decode(&mut self.edge, if in_order { &mut *out } else { &mut deferred });
             match decoded {
@@ -238,34 +238,34 @@ impl Session {
 
     /// Buffers `bytes` until all earlier requests are answered.
     fn defer(&mut self, bytes: &[u8]) {
-        let Some(turns) = self.turns.as_mut().filter(|_| !bytes.is_empty()) else { return };
-        if !turns.buffered.contains_key(&turns.last_issued) {
-            turns.last_issued += 1;
+        let Some(order) = self.order.as_mut().filter(|_| !bytes.is_empty()) else { return };
+        if !order.buffered.contains_key(&order.last_issued) {
+            order.last_issued += 1;
         }
-        turns.buffer(turns.last_issued, bytes);
-        turns.update_full();
+        order.buffer(order.last_issued, bytes);
+        order.update_full();
     }
 }
 
 impl AnswerOrder {
-    fn postpone(&mut self, turn: Turn, out: &mut Vec<u8>) {
-        if turn == Turn::ANY || turn.number() == self.completed + 1 {
-            self.complete(turn, out);
+    fn postpone(&mut self, seq: RequestSeq, out: &mut Vec<u8>) {
+        if seq == RequestSeq::ANY || seq.number() == self.completed + 1 {
+            self.complete(seq, out);
         } else {
-            self.buffer(turn.number(), &[]);
+            self.buffer(seq.number(), &[]);
         }
     }
 
-    fn buffer(&mut self, turn: u64, bytes: &[u8]) {
-        self.buffered.entry(turn).or_default().extend_from_slice(bytes);
+    fn buffer(&mut self, seq: u64, bytes: &[u8]) {
+        self.buffered.entry(seq).or_default().extend_from_slice(bytes);
         self.buffered_bytes += bytes.len();
     }
 
     /// Marks the oldest pending request as completed, and flushes the buffered answers that directly follow it. Does
-    /// nothing for `Turn::ANY`.
+    /// nothing for `RequestSeq::ANY`.
     #[inline]
-    fn complete(&mut self, turn: Turn, out: &mut Vec<u8>) {
-        if turn == Turn::ANY {
+    fn complete(&mut self, seq: RequestSeq, out: &mut Vec<u8>) {
+        if seq == RequestSeq::ANY {
             return;
         }
         self.completed += 1;
@@ -303,29 +303,29 @@ mod tests {
             SessionHarness { session: Session::accepted(), out: Vec::new() }
         }
 
-        /// Feeds `input`, and returns the turns of its requests. Heartbeats are answered immediately, as a node would.
-        fn feed(&mut self, input: &str) -> Vec<Turn> {
+        /// Feeds `input`, and returns the seqs of its requests. Heartbeats are answered immediately, as a node would.
+        fn feed(&mut self, input: &str) -> Vec<RequestSeq> {
             let mut input = input.as_bytes();
-            let mut turns = Vec::new();
+            let mut seqs = Vec::new();
             let me = ServerId::new("ME").unwrap();
             while let Some(decoded) = self.session.poll(&Prepared::new(&me), &mut input, Time::ZERO, &mut self.out) {
                 let Decoded::Message(message) = decoded else { panic!("{decoded:?}") };
-                let turn = self.session.take_turn(&message).unwrap();
+                let seq = self.session.number_request(&message).unwrap();
                 if let Body::Heartbeat(_) = message.body {
                     let body =
                         Body::HeartbeatAnswer(HeartbeatAnswer { server_id: me.clone(), presence: None, details: None });
-                    self.session.answer(turn, Some(&Message { id: message.id, body }), &mut self.out);
+                    self.session.answer(seq, Some(&Message { id: message.id, body }), &mut self.out);
                 } else {
-                    turns.push(turn);
+                    seqs.push(seq);
                 }
             }
-            turns
+            seqs
         }
 
         /// Completes a turn, and returns the `SEQ` of each line written as a result.
-        fn answer(&mut self, turn: Turn, seq: Option<u64>) -> String {
+        fn answer(&mut self, seq: RequestSeq, seq: Option<u64>) -> String {
             let message = seq.map(|seq| Message::plain(Body::EventsAnswer { seq }));
-            self.session.answer(turn, message.as_ref(), &mut self.out);
+            self.session.answer(seq, message.as_ref(), &mut self.out);
             self.take_output()
         }
 
@@ -338,23 +338,23 @@ mod tests {
     #[test]
     fn answers_keep_the_order_of_their_requests() {
         let mut link = SessionHarness::new();
-        let turns = link.feed(&LOAD.repeat(4));
-        assert_eq!(link.answer(turns[2], Some(2)), "");
-        assert_eq!(link.answer(turns[1], None), "", "a request without an answer has its turn, too");
-        assert_eq!(link.answer(turns[0], Some(0)), "0 2 ");
-        assert_eq!(link.answer(turns[3], Some(3)), "3 ");
+        let seqs = link.feed(&LOAD.repeat(4));
+        assert_eq!(link.answer(seqs[2], Some(2)), "");
+        assert_eq!(link.answer(seqs[1], None), "", "a request without an answer has its seq, too");
+        assert_eq!(link.answer(seqs[0], Some(0)), "0 2 ");
+        assert_eq!(link.answer(seqs[3], Some(3)), "3 ");
         assert!(!link.session.is_waiting());
     }
 
     #[test]
     fn requests_with_an_id_and_postponed_answers_block_no_others() {
         let mut link = SessionHarness::new();
-        let turns = link.feed(&format!("{LOAD}{{\"TASK\":\"LOAD\",\"ID\":\"x\"}}\n{LOAD}"));
-        link.session.postpone(turns[0], &mut link.out);
-        assert_eq!(link.answer(turns[2], Some(1)), "1 ");
-        assert_eq!(link.answer(Turn::ANY, Some(2)), "2 ");
+        let seqs = link.feed(&format!("{LOAD}{{\"TASK\":\"LOAD\",\"ID\":\"x\"}}\n{LOAD}"));
+        link.session.postpone(seqs[0], &mut link.out);
+        assert_eq!(link.answer(seqs[2], Some(1)), "1 ");
+        assert_eq!(link.answer(RequestSeq::ANY, Some(2)), "2 ");
         assert!(link.session.is_waiting());
-        assert_eq!((turns[1], link.answer(turns[1], Some(3)).as_str()), (Turn::ANY, "3 "));
+        assert_eq!((seqs[1], link.answer(seqs[1], Some(3)).as_str()), (RequestSeq::ANY, "3 "));
         assert!(!link.session.is_waiting());
     }
 
@@ -365,29 +365,29 @@ mod tests {
              {{\"task\":\"heartbeat\"}}\n{LOAD}{BARE}"
         );
         let mut link = SessionHarness::new();
-        let turns = link.feed(&asked);
-        assert_eq!((turns.len(), link.take_output().as_str()), (2, ""));
-        let text = link.answer(turns[0], Some(1));
+        let seqs = link.feed(&asked);
+        assert_eq!((seqs.len(), link.take_output().as_str()), (2, ""));
+        let text = link.answer(seqs[0], Some(1));
         let parts = ["1 ", "ALIVE", "BAD_JSON", "UNKNOWN_TASK", "\"SERVER_UUID\":\"ME\"", "\"server_uuid\":\"ME\""];
         let places: Vec<_> =
             parts.iter().map(|part| text.find(part).unwrap_or_else(|| panic!("{part}: {text}"))).collect();
         assert!(places.is_sorted(), "{text}");
-        assert_eq!(link.answer(turns[1], None), ALIVE.replace("}\n", " "));
-        let turns = link.session.turns.unwrap();
-        assert_eq!((turns.buffered_bytes, turns.last_issued), (0, turns.completed));
+        assert_eq!(link.answer(seqs[1], None), ALIVE.replace("}\n", " "));
+        let seqs = link.session.order.unwrap();
+        assert_eq!((seqs.buffered_bytes, seqs.last_issued), (0, seqs.completed));
     }
 
     #[test]
     fn a_connection_is_full_until_half_of_its_requests_are_answered() {
         let mut link = SessionHarness::new();
-        let mut turns = link.feed(&LOAD.repeat(MAX_WAITING as usize));
+        let mut seqs = link.feed(&LOAD.repeat(MAX_WAITING as usize));
         assert!(!link.session.is_full());
-        turns.extend(link.feed(LOAD));
+        seqs.extend(link.feed(LOAD));
         assert!(link.session.is_full());
-        let half = turns.len() / 2;
-        turns.drain(..half).for_each(|turn| drop(link.answer(turn, None)));
+        let half = seqs.len() / 2;
+        seqs.drain(..half).for_each(|seq| drop(link.answer(seq, None)));
         assert!(link.session.is_full());
-        link.answer(turns[0], None);
+        link.answer(seqs[0], None);
         assert!(!link.session.is_full());
     }
 
@@ -418,7 +418,7 @@ mod tests {
     fn on_a_connection_that_this_node_opened_no_order_is_kept() {
         let mut session = Session::opened(None);
         let id = RequestId::new("1");
-        assert_eq!(session.take_turn(&Message { id, body: Body::Load }), None);
+        assert_eq!(session.number_request(&Message { id, body: Body::Load }), None);
         assert!(!session.is_waiting());
     }
 }

@@ -26,7 +26,6 @@ pub const MAX_MARKS: usize = 32;
 declare! {
     /// The jobs and results that a master knows to be missing from its part of a batch.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct Gaps {
         /// `EXPIRED`: the number of jobs that have finished and are no longer kept.
         pub expired: u64 = "EXPIRED" as Sparse,
@@ -51,7 +50,6 @@ declare! {
     /// Marks a batch as incomplete because a client has not submitted all its jobs. Stored as the shared value
     /// `mutirao.open:BATCH:RUN`.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct OpenMark {
         /// `RUN`: identifies the client's submission. The master copies it from the end of the shared value's key.
         pub run: String = "RUN" as Sparse,
@@ -65,7 +63,6 @@ declare! {
 
     /// The part of a batch that one master has accepted.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct Part {
         /// `MASTER`: the first eight characters of the master's id.
         pub master: String = "MASTER" as IdString,

@@ -14,7 +14,6 @@ pub const DEFAULT_QUEUE: &str = "default";
 declare! {
     /// The options that control how a job is grouped, retried and stored.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct JobOptions {
         /// `BATCH`: the name of a set of jobs that are monitored, retried and collected together.
         pub batch: Option<BatchName> = "BATCH" as NameField,
@@ -75,7 +74,6 @@ declare! {
 
     /// The options and state that a master stores for a job but that have no field of their own in its on-disk log.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct StoredOptions {
         /// The options with which the job was submitted.
         pub options: JobOptions = "" as Flat,

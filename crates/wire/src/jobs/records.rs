@@ -17,7 +17,6 @@ pub const SHARE_PREFIX: &str = "mutirao.queue:";
 declare! {
     /// A `RECORDS` request, which lists the jobs that match all given filters.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct RecordsQuery {
         /// `STATUS` of the jobs.
         pub status: Option<JobStatus> = "STATUS",
@@ -47,7 +46,6 @@ declare! {
 
     /// Everything that a master knows about a job.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct JobRecord {
         /// The job as `JOBS` lists it.
         pub view: JobView = "" as Flat,
@@ -107,7 +105,6 @@ declare! {
 
     /// A summary of the jobs that a master keeps for a batch.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct BatchView {
         /// `NAME`.
         pub name: ServiceName = "NAME",
@@ -170,7 +167,6 @@ declare! {
 
     /// A queue that has jobs or a configured share.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct QueueView {
         /// `NAME`.
         pub name: ServiceName = "NAME",

@@ -23,7 +23,6 @@ pub const GIVEN_UP: &str = "this attempt was given up when another master took t
 declare! {
     /// `COPY`: the current state of some jobs. With no jobs, it serves as a keepalive.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct CopyRequest {
         /// `SERVER_ID` of the sender.
         pub master: ServerId = "SERVER_ID",
@@ -46,7 +45,6 @@ declare! {
 
     /// The replicated state of one job.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct JobCopy {
         /// `JOB_ID`.
         pub job_id: JobId = "JOB_ID",
@@ -84,7 +82,6 @@ declare! {
 
     /// The description of a job. Only `RETRY` changes it.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct CopiedSpec {
         /// `SERVICE`.
         pub service: ServiceName = "SERVICE",
@@ -110,7 +107,6 @@ declare! {
 
     /// The answer to `COPY`. Unless it reports a problem, all jobs in the request have been persisted.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct CopyAnswer {
         /// `SERVER_ID` of the master that answers.
         pub master: ServerId = "SERVER_ID",

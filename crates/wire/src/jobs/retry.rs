@@ -12,7 +12,6 @@ use crate::{JobOptions, JobRef, MAX_JOB_TIME, MAX_SLOTS, Needs, ServiceName, Sub
 declare! {
     /// The changes to make to a job before it runs again. Omitted fields keep their values.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct RetryOptions {
         /// `CANCELLED`: retry the job even if it was cancelled.
         pub cancelled: bool = "CANCELLED" as Sparse,

@@ -57,7 +57,6 @@ declare! {
 declare! {
     /// An app's settings as specified by a client.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct Declaration {
         /// `NAME` of the app, at most 32 characters.
         pub name: AppName = "NAME",
@@ -99,7 +98,6 @@ declare! {
 
     /// The answer to a request that changes an app.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct AppChanged {
         /// `REVISION` that the app should now run; 0 if the app does not exist.
         pub revision: u64 = "REVISION",
@@ -112,7 +110,6 @@ declare! {
 
     /// Asks for the apps and their instances.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct AppsQuery {
         /// `NAME`: only this app.
         pub name: Option<AppName> = "NAME",
@@ -122,7 +119,6 @@ declare! {
 
     /// A page of the apps.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct AppsAnswer {
         /// `SERVICES`: the apps, sorted by name.
         pub services: Vec<AppView> = "SERVICES" as PagedList,
@@ -132,7 +128,6 @@ declare! {
 
     /// An app as users see it.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct AppView {
         /// `NAME`.
         pub name: AppName = "NAME",
@@ -154,7 +149,6 @@ declare! {
 
     /// An instance as users see it.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct InstanceView {
         /// `INDEX` of the instance, starting at 0.
         pub index: u32 = "INDEX",
@@ -168,7 +162,6 @@ declare! {
 
     /// The state of an instance.
     #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
-    #[non_exhaustive]
     pub struct InstanceReport {
         /// `FENCE`: the fencing token of the instance's lease; 0 if it has none.
         pub fence: u64 = "FENCE",
@@ -194,7 +187,6 @@ declare! {
 
     /// Requests the log output of an app's instances.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct AppLogs {
         /// `LOGS`: the name of the app.
         pub name: AppName = "LOGS",
@@ -206,7 +198,6 @@ declare! {
 
     /// The next log lines of an app.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct AppLines {
         /// `TERM`: the leader's Raft term. After a change of leader, reading restarts from the oldest log lines.
         pub term: u64 = "TERM",
@@ -222,7 +213,6 @@ declare! {
 
     /// A line that an instance has printed, or that its worker has written about it.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct LogLine {
         /// `NAME` of the app.
         pub name: AppName = "NAME",
@@ -241,7 +231,6 @@ declare! {
 
     /// A worker's periodic report of its instances, which also renews their leases.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct AppSync {
         /// `SESSION`: a random number that identifies this worker process. It changes each time the worker starts.
         pub session: u64 = "SESSION",
@@ -282,7 +271,6 @@ declare! {
     /// The answer to a worker's report, with its instance assignments. A master also sends this message unsolicited,
     /// without a request `ID`, to ask the worker to start reporting.
     #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
-    #[non_exhaustive]
     pub struct AppOrders {
         /// `NEXT_MS`: the time until the next report. Left out if there are no apps.
         pub next: Duration = "NEXT_MS" as UpTo<60_000>,
@@ -297,7 +285,6 @@ declare! {
 
     /// The assignment of one instance to a worker, with its renewed lease.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct Order {
         /// `NAME` of the app.
         pub name: AppName = "NAME",
@@ -320,7 +307,6 @@ declare! {
 
     /// How the instances of one revision are run.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct Spec {
         /// `COMMAND`: the program and its arguments.
         pub command: Vec<String> = "COMMAND",
@@ -352,7 +338,6 @@ declare! {
 
     /// A numbered [`Spec`].
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct Revision {
         /// `REVISION`: the revision number, starting at 1.
         pub number: u64 = "REVISION",
@@ -362,7 +347,6 @@ declare! {
 
     /// The record of an app in the ledger.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct AppRecord {
         /// `COPIES`: the desired number of instances.
         pub copies: u32 = "COPIES" as InRange<0, { MAX_INSTANCES as u64 }>,
@@ -380,7 +364,6 @@ declare! {
 
     /// An app instance that is serving requests.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    #[non_exhaustive]
     pub struct Endpoint {
         /// `FENCE`: the fencing token of the instance's lease.
         pub fence: u64 = "FENCE",

@@ -36,7 +36,8 @@ enum Worlds {
     /// Masters that store copies of each other's jobs, and lose their disks
     Copies,
     /// Apps that a group keeps running on its workers
-    Fleet,
+    #[value(name = "fleet")]
+    Apps,
 }
 
 /// A fault for a lesson.
@@ -122,7 +123,7 @@ pub(crate) fn run(args: &SimulateArgs) -> CliResult {
         Worlds::Group => &[sim::Kind::Group],
         Worlds::Loans => &[sim::Kind::Loans],
         Worlds::Copies => &[sim::Kind::Copies],
-        Worlds::Fleet => &[sim::Kind::Fleet],
+        Worlds::Apps => &[sim::Kind::Apps],
         Worlds::All => &sim::Kind::ALL,
     };
     let mut total = sim::Tally::default();

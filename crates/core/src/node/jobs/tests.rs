@@ -48,7 +48,7 @@ fn a_wait_that_expires_before_the_job_is_durable_is_answered_once_it_is() {
         let later = begun + Duration::from_millis(10);
         node.handle(Input::Tick, later);
         assert_eq!(sent_on(&mut node, 0), [], "no answer before the job is durable");
-        let through = mutirao_state_machine::Ticket(1 + wait / 5);
+        let through = mutirao_state_machine::WriteSeq(1 + wait / 5);
         node.handle(Input::Written { through }, later);
         let answers = sent_on(&mut node, 0);
         let [Body::JobAnswer(answer)] = answers.as_slice() else { panic!("{answers:?}") };
@@ -108,7 +108,7 @@ fn a_client_waiting_for_a_slow_disk_gets_an_error_and_never_an_acceptance() {
     assert!(matches!(sent.as_slice(), [(10_500, 6, body)] if slow(body).1), "who asks now hears it at once: {sent:?}");
     let now = node.own.now;
     assert_eq!(exchange(&mut node, 8, submit(Some("k"), 0), now), []);
-    node.handle(Input::Written { through: mutirao_state_machine::Ticket(2) }, now);
+    node.handle(Input::Written { through: mutirao_state_machine::WriteSeq(2) }, now);
     let answers = sent_on(&mut node, 8);
     assert!(matches!(answers.as_slice(), [Body::JobAnswer(answer)] if answer.duplicate), "{answers:?}");
 }
@@ -117,7 +117,7 @@ fn a_client_waiting_for_a_slow_disk_gets_an_error_and_never_an_acceptance() {
 fn a_change_stalled_on_a_slow_disk_gets_an_error_saying_that_it_may_not_last() {
     let mut node = node(Durability::Fsync);
     exchange(&mut node, 0, Body::from(job("sleep", "run")), Time::ZERO);
-    node.handle(Input::Written { through: mutirao_state_machine::Ticket(1) }, Time::ZERO);
+    node.handle(Input::Written { through: mutirao_state_machine::WriteSeq(1) }, Time::ZERO);
     let answers = sent_on(&mut node, 0);
     let [Body::JobAnswer(answer)] = answers.as_slice() else { panic!("{answers:?}") };
     let it = || JobRef::Id(answer.job.job_id.clone());
@@ -147,7 +147,7 @@ fn a_disk_that_keeps_completing_writes_is_not_slow_even_after_a_long_wait() {
         assert_eq!(exchange(&mut node, link, Body::from(job("sleep", "run")), now), []);
         assert_eq!(advance_to(&mut node, nth * 500 + 400), []);
         let now = node.own.now;
-        node.handle(Input::Written { through: mutirao_state_machine::Ticket(nth + 1) }, now);
+        node.handle(Input::Written { through: mutirao_state_machine::WriteSeq(nth + 1) }, now);
         assert!(matches!(sent_on(&mut node, link).as_slice(), [Body::JobAnswer(_)]));
     }
 }
@@ -227,13 +227,13 @@ fn a_client_waiting_for_a_failed_write_gets_an_error() {
     let query = |wait| ResultQuery { job: known(), wait, output: Watch::No, cursor: None };
     let submit = Submit { key: Some("k".to_owned()), ..job("sleep", "run") };
     exchange(&mut node, 0, Body::from(submit), Time::ZERO);
-    node.handle(Input::Written { through: mutirao_state_machine::Ticket(1) }, Time::ZERO);
+    node.handle(Input::Written { through: mutirao_state_machine::WriteSeq(1) }, Time::ZERO);
     assert_eq!(sent_on(&mut node, 0).len(), 1);
     assert_eq!(exchange(&mut node, 2, Body::cancel(known()), Time::ZERO), []);
     let wait = Some(Duration::from_millis(5));
     assert_eq!(exchange(&mut node, 4, Body::Result(Box::new(query(wait))), Time::ZERO), []);
-    let from = mutirao_state_machine::Ticket(2);
-    let through = mutirao_state_machine::Ticket(2);
+    let from = mutirao_state_machine::WriteSeq(2);
+    let through = mutirao_state_machine::WriteSeq(2);
     node.handle(Input::WriteFailed { from, through, reason: "no space".to_owned() }, Time::ZERO);
     failed(sent_on(&mut node, 2));
     failed(exchange(&mut node, 6, Body::Result(Box::new(query(None))), Time::ZERO));
@@ -329,8 +329,8 @@ fn a_stopped_node_that_waits_for_the_disk_has_no_other_deadline() {
     node.handle(Input::LinkOpened { link, local: at, remote: at }, Time::ZERO);
     let user = Json::string("x");
     node.handle(Input::Message { link, message: Message::plain(Body::Query { user }) }, Time::ZERO);
-    let through = mutirao_state_machine::Ticket(1);
-    let wrote = |output: Output| matches!(output, Output::Write { ticket, .. } if ticket == through);
+    let through = mutirao_state_machine::WriteSeq(1);
+    let wrote = |output: Output| matches!(output, Output::Write { seq, .. } if seq == through);
     assert!(std::iter::from_fn(|| node.poll_output()).any(wrote));
     node.handle(Input::Command(mutirao_state_machine::Command::Stop), Time::ZERO);
     let later = Time::ZERO + Duration::from_secs(100);
@@ -477,7 +477,7 @@ fn about_to_start() -> Node {
 
 /// Completes the disk writes up to `through`, and returns the messages that the worker then receives.
 fn written(node: &mut Node, through: u64) -> Vec<Body> {
-    node.handle(Input::Written { through: mutirao_state_machine::Ticket(through) }, Time::ZERO);
+    node.handle(Input::Written { through: mutirao_state_machine::WriteSeq(through) }, Time::ZERO);
     sent_on(node, 2)
 }
 
@@ -546,14 +546,14 @@ fn a_worker_may_forget_a_result_only_when_it_is_durable() {
     let now = Time::ZERO;
     exchange(&mut node, 2, line(r#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["sleep"]}"#), now);
     exchange(&mut node, 0, Body::from(job("sleep", "run")), now);
-    node.handle(Input::Written { through: mutirao_state_machine::Ticket(1) }, now);
+    node.handle(Input::Written { through: mutirao_state_machine::WriteSeq(1) }, now);
     assert_eq!(sent_on(&mut node, 2), [], "the order waits until its start is stored");
-    node.handle(Input::Written { through: mutirao_state_machine::Ticket(2) }, now);
+    node.handle(Input::Written { through: mutirao_state_machine::WriteSeq(2) }, now);
     let Some(Body::Job(order)) = sent_on(&mut node, 2).pop() else { panic!("the worker got no job") };
     let id = &order.attempt.job_id;
     let status = format!(r#"{{"STATUS":"OK","TASK":"JOB","WORKER_UUID":"w","JOB_ID":"{id}","ATTEMPT":1}}"#);
     assert_eq!(exchange(&mut node, 2, line(&status), now), []);
     assert_eq!(exchange(&mut node, 2, line(&status), now), [], "a repeated report waits, too");
-    node.handle(Input::Written { through: mutirao_state_machine::Ticket(3) }, now);
+    node.handle(Input::Written { through: mutirao_state_machine::WriteSeq(3) }, now);
     assert!(matches!(sent_on(&mut node, 2)[..], [Body::StatusAck(_), Body::StatusAck(_)]));
 }

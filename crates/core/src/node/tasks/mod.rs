@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `HEARTBEAT` | `Heartbeat` | that this node is alive |
 //! | `LOAD` | `Load` | how busy it is |
-//! | `REDIRECT` | `WhereTo`, a published name that cannot change | which node a new client should use |
+//! | `REDIRECT` | `RedirectQuestion` | which node a new client should use |
 //! | `ELECT` | `ElectQuestion` | who leads the masters |
 
 mod elect;

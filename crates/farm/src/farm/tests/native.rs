@@ -3,7 +3,7 @@
 use mutirao_state_machine::StateMachine;
 use mutirao_state_machine::links::LinkTable;
 use mutirao_state_machine::worker_timing::lost_after;
-use mutirao_wire::{Epoch, ErrorCode, JobOutput, LoanId, MoveKind, NativeMove, Stream, Terms, Turn, WorkerMove};
+use mutirao_wire::{Epoch, ErrorCode, JobOutput, LoanId, MoveKind, NativeMove, RequestSeq, Stream, Terms, WorkerMove};
 
 use super::*;
 use crate::farm::{FarmNotice, MAX_CALLS, MAX_CANDIDATES, MAX_WORKERS};
@@ -462,7 +462,7 @@ fn ten_thousand_workers_are_no_slower_to_pick_from_than_ten() {
     // entry per set.
     let mut harness = FarmHarness::new();
     for n in 0..10_000_u64 {
-        let reply = Reply { link: LinkId(n * 2), id: None, turn: Turn::new(n) };
+        let reply = Reply { link: LinkId(n * 2), id: None, seq: RequestSeq::new(n) };
         let reported = NativeWorker {
             protocol: mutirao_wire::Protocol::OWN,
             name: "n".to_owned(),

@@ -64,7 +64,7 @@ impl IncidentHarness {
     fn report(&mut self, fence: u64, fields: &str) {
         let instance = format!(r#"{{"FENCE":{fence},"STATE":"BACKOFF","REASON":"exit code 3",{fields}}}"#);
         let line = format!(r#"{{"TASK":"FLEET","SESSION":7,"FROM":"a","ON":"ana","INSTANCES":[{instance}]}}"#);
-        let Body::FleetSync(mut sync) = decode(line.as_bytes()).unwrap().body else { panic!("{line} is no report") };
+        let Body::AppSync(mut sync) = decode(line.as_bytes()).unwrap().body else { panic!("{line} is no report") };
         self.incidents.on_report(&mut sync, &self.ledger, self.now);
     }
 

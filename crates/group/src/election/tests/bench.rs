@@ -100,7 +100,7 @@ pub(super) struct RaftFaults {
 
 pub(super) struct RaftTestMember {
     pub(super) stored: StoredGroup,
-    pub(super) pending: VecDeque<(LogTicket, GroupWrite, Time)>,
+    pub(super) pending: VecDeque<(GroupWriteSeq, GroupWrite, Time)>,
     pub(super) engine: Option<RaftEngine>,
     /// The last applied index, and the resulting state.
     pub(super) applied: u64,
@@ -181,7 +181,7 @@ impl RaftBench {
         let seed = id * 1000 + member.boots;
         (member.applied, member.text) =
             member.stored.snapshot.as_ref().map_or((0, String::new()), |(head, text)| (head.index, text.clone()));
-        let engine = RaftEngine::new(&member.stored, RaftTiming::default(), seed, LogTicket(1), now);
+        let engine = RaftEngine::new(&member.stored, RaftTiming::default(), seed, GroupWriteSeq(1), now);
         member.engine = Some(engine.unwrap_or_else(|why| panic!("{id}: {why}")));
         self.drain(id);
     }
@@ -237,11 +237,11 @@ impl RaftBench {
                     }
                 }
             }
-            RaftAction::Write { ticket, write } => {
+            RaftAction::Write { seq, write } => {
                 let ready = self.now + Duration::from_millis(self.rng.below(self.faults.disk_delay + 1));
                 let pending = &mut self.members.get_mut(&id).unwrap().pending;
-                assert!(pending.back().is_none_or(|(before, ..)| before.0 + 1 == ticket.0), "tickets are consecutive");
-                pending.push_back((ticket, write, ready));
+                assert!(pending.back().is_none_or(|(before, ..)| before.0 + 1 == seq.0), "tickets are consecutive");
+                pending.push_back((seq, write, ready));
             }
             RaftAction::Apply(entry) => {
                 let known = self.committed.entry(entry.index).or_insert_with(|| entry.clone());
@@ -319,9 +319,9 @@ impl RaftBench {
     pub(super) fn flush_some(&mut self, id: u64, count: usize) {
         let member = self.members.get_mut(&id).unwrap();
         let mut through = None;
-        for (ticket, write, _) in member.pending.drain(..count) {
+        for (seq, write, _) in member.pending.drain(..count) {
             store(&mut member.stored, &write);
-            through = Some(ticket);
+            through = Some(seq);
         }
         if let Some(through) = through
             && member.engine.is_some()

@@ -471,7 +471,7 @@ fn a_lone_voter_reads_at_once_and_needs_nobody() {
     assert_eq!(bench.members[&1].reads.len(), 2);
     bench.run(2000);
     assert_eq!(bench.engine(1).deadline(), None, "a single founder needs no ticks");
-    assert!(bench.engine(1).last_ticket >= LogTicket(1));
+    assert!(bench.engine(1).last_seq >= GroupWriteSeq(1));
 }
 
 #[test]
@@ -501,7 +501,7 @@ fn election_timeouts_are_spread_and_drawn_from_the_seed() {
             &member_of(&[1, 2, 3], 1),
             RaftTiming::default(),
             seed,
-            LogTicket(1),
+            GroupWriteSeq(1),
             mutirao_wire::time::Time::ZERO,
         )
         .unwrap();

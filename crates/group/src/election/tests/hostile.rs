@@ -188,7 +188,7 @@ fn step() -> impl Strategy<Value = HostileStep> {
 struct TargetEngine {
     engine: RaftEngine,
     stored: StoredGroup,
-    pending: Vec<(LogTicket, GroupWrite)>,
+    pending: Vec<(GroupWriteSeq, GroupWrite)>,
     vote_requests: Vec<RaftMessage>,
     now: Time,
 }
@@ -197,7 +197,7 @@ impl TargetEngine {
     fn drain(&mut self) {
         while let Some(effect) = self.engine.poll_action() {
             match effect {
-                RaftAction::Write { ticket, write } => self.pending.push((ticket, write)),
+                RaftAction::Write { seq, write } => self.pending.push((seq, write)),
                 RaftAction::Send { peer_message: peer_message @ RaftMessage::Elect(_), .. } => {
                     self.vote_requests.push(peer_message)
                 }
@@ -247,9 +247,9 @@ impl TargetEngine {
                 }
             }
             HostileStep::Flush => {
-                for (ticket, write) in std::mem::take(&mut self.pending) {
+                for (seq, write) in std::mem::take(&mut self.pending) {
                     store(&mut self.stored, &write);
-                    self.engine.written(ticket, now);
+                    self.engine.written(seq, now);
                 }
             }
             HostileStep::Propose => drop(self.engine.propose(set("x", "y"), now)),
@@ -264,8 +264,8 @@ impl TargetEngine {
             HostileStep::Restart => {
                 self.pending.clear();
                 self.vote_requests.clear();
-                self.engine =
-                    RaftEngine::new(&self.stored, RaftTiming::default(), 3, LogTicket(1), now).expect("what it stored");
+                self.engine = RaftEngine::new(&self.stored, RaftTiming::default(), 3, GroupWriteSeq(1), now)
+                    .expect("what it stored");
             }
         }
         self.drain();
@@ -274,7 +274,7 @@ impl TargetEngine {
 
 #[test]
 fn a_snapshot_with_a_huge_index_is_installed_at_once() {
-    let mut engine = RaftEngine::new(&joiner(1), RaftTiming::default(), 7, LogTicket(1), Time::ZERO).unwrap();
+    let mut engine = RaftEngine::new(&joiner(1), RaftTiming::default(), 7, GroupWriteSeq(1), Time::ZERO).unwrap();
     let envelope = Envelope { group_id: group(), from: RaftId(2), to: RaftId(1), term: 1 };
     let members = VoterSets { voters: vec![RaftId(2)], ..VoterSets::default() };
     let kind =
@@ -297,7 +297,7 @@ proptest! {
             1 => member_of(&[1], 1),
             _ => member_of(&[1, 2, 3], 1),
         };
-        let engine = RaftEngine::new(&stored, RaftTiming::default(), 7, LogTicket(1), Time::ZERO).unwrap();
+        let engine = RaftEngine::new(&stored, RaftTiming::default(), 7, GroupWriteSeq(1), Time::ZERO).unwrap();
         let mut target = TargetEngine { engine, stored, pending: Vec::new(), vote_requests: Vec::new(), now: Time::ZERO };
         target.drain();
         for step in steps {
@@ -310,7 +310,7 @@ proptest! {
         if invalid_sets(&sets).is_none() {
             let mut stored = member_of(&[1], 1);
             stored.snapshot.as_mut().unwrap().0.members = sets.clone();
-            let engine = RaftEngine::new(&stored, RaftTiming::default(), 7, LogTicket(1), Time::ZERO).unwrap();
+            let engine = RaftEngine::new(&stored, RaftTiming::default(), 7, GroupWriteSeq(1), Time::ZERO).unwrap();
             prop_assert_eq!(engine.view().members, sets.clone());
             prop_assert_eq!(super::super::convert::to_voter_sets(&to_conf_state(&sets)), sets);
         }

@@ -82,8 +82,8 @@ fn fingerprint(bench: &RaftBench) -> u64 {
     for (id, member) in &bench.members {
         let engine = bench.engine(*id);
         (id, &member.stored, member.applied, engine.status(), engine.view(), engine.entries_tail(9)).hash(&mut hasher);
-        for (ticket, write, _) in &member.pending {
-            (ticket, write).hash(&mut hasher);
+        for (seq, write, _) in &member.pending {
+            (seq, write).hash(&mut hasher);
         }
     }
     for (_, peer_message) in &bench.in_flight {

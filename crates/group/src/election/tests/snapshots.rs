@@ -201,7 +201,7 @@ fn a_slow_follower_gets_retained_entries_or_else_a_snapshot() {
 #[test]
 fn inconsistent_stored_state_is_refused() {
     let start = |stored: &StoredGroup| {
-        RaftEngine::new(stored, RaftTiming::default(), 1, LogTicket(1), mutirao_wire::time::Time::ZERO)
+        RaftEngine::new(stored, RaftTiming::default(), 1, GroupWriteSeq(1), mutirao_wire::time::Time::ZERO)
     };
     let valid = member_of(&[1, 2, 3], 1);
     start(&valid).unwrap();

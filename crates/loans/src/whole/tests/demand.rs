@@ -233,7 +233,7 @@ fn more_are_borrowed_than_one_request_can_ask_for() {
 #[test]
 fn many_loans_are_split_over_several_renewal_requests() {
     let (mut harness, _) = with_many_borrowed(150);
-    for turn in 0..8 {
+    for seq in 0..8 {
         let until = harness.loans.deadline().unwrap();
         let effects = harness.advance_to(until);
         let all = actions(&effects);
@@ -245,7 +245,7 @@ fn many_loans_are_split_over_several_renewal_requests() {
         }
         let count = named.len();
         let each = named.into_iter().collect::<SortedSet<_>>();
-        assert_eq!((count, each.len()), (150, 150), "turn {turn}: each once");
+        assert_eq!((count, each.len()), (150, 150), "turn {seq}: each once");
         assert!(
             effects.iter().all(|effect| !matches!(effect, LoanEffect::Notice(LoanNotice::CancelRequest { .. }))),
             "no renewal cancels another"

@@ -4,7 +4,7 @@
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::{Output, StateMachine};
-use mutirao_wire::{MoveKind, Returned, Terms, Turn};
+use mutirao_wire::{MoveKind, RequestSeq, Returned, Terms};
 use proptest::prelude::*;
 
 use super::*;
@@ -287,7 +287,7 @@ impl LoanTestCluster {
             }
             LoanEffect::Answer { reply, body } => {
                 let (requester, boot, token) =
-                    self.replies.remove(&reply.turn.map_or(0, Turn::number)).expect("answered once");
+                    self.replies.remove(&reply.seq.map_or(0, RequestSeq::number)).expect("answered once");
                 if self.boots[requester] == boot {
                     let message = match body {
                         Body::LoanAnswer(answer) => LoanMessage::Answer { token, answer: *answer },
@@ -298,7 +298,7 @@ impl LoanTestCluster {
                 }
             }
             LoanEffect::Unanswered { reply } => {
-                self.replies.remove(&reply.turn.map_or(0, Turn::number)).expect("given back once");
+                self.replies.remove(&reply.seq.map_or(0, RequestSeq::number)).expect("given back once");
             }
             LoanEffect::Notice(LoanNotice::Propose { proposal, record }) => {
                 let roll = if self.faults == 0 { 0 } else { self.rng.below(6) };
@@ -516,17 +516,17 @@ impl LoanTestCluster {
 
     fn deliver(&mut self, from: usize, to: usize, message: LoanMessage) {
         let peer = identity_of(from).server_id;
-        let turn = self.next + 1_000_000;
+        let seq = self.next + 1_000_000;
         let boot = self.boots[from];
         self.next += 1;
-        let reply = Reply { link: LinkId(from as u64 * 2), id: None, turn: Turn::new(turn) };
+        let reply = Reply { link: LinkId(from as u64 * 2), id: None, seq: RequestSeq::new(seq) };
         let host = IpAddr::from([10, 0, 0, from as u8 + 1]);
         match message {
             LoanMessage::Ask { token, request } => {
                 if self.masters[to].is_none() {
                     return;
                 }
-                self.replies.insert(turn, (from, boot, token));
+                self.replies.insert(seq, (from, boot, token));
                 let here = self.workers.iter().filter(|one| one.owner == to && one.at == Some(to));
                 let free = |one: &LoanTestWorker| !self.reserved.contains(&one.id);
                 let candidates =
@@ -539,7 +539,7 @@ impl LoanTestCluster {
                 if self.masters[to].is_none() {
                     return;
                 }
-                self.replies.insert(turn, (from, boot, token));
+                self.replies.insert(seq, (from, boot, token));
                 self.with(to, |loans, now| match action {
                     LoanAction::Renew { loans: ids } => loans.renew(reply, &peer, true, ids, now),
                     action => loans.on_recall(reply, &peer, action, now),
@@ -753,13 +753,13 @@ fn two_masters_that_saturate_in_turn_do_not_play_ping_pong() {
     let mut cluster = LoanTestCluster::new(2, 0);
     cluster.run(at(1000));
     let mut moves = Vec::new();
-    for turn in 0..20_usize {
-        cluster.set_load(turn % 2, saturated(400, 3));
-        cluster.set_load(1 - turn % 2, unsaturated(10));
+    for seq in 0..20_usize {
+        cluster.set_load(seq % 2, saturated(400, 3));
+        cluster.set_load(1 - seq % 2, unsaturated(10));
         // C is always saturated, so only the other two can help each other.
         cluster.set_load(2, saturated(400, 3));
         let before = cluster.moves;
-        cluster.run(at(1000 + 3000 * (turn as u64 + 1)));
+        cluster.run(at(1000 + 3000 * (seq as u64 + 1)));
         moves.push(cluster.moves - before);
     }
     // In each three-second turn, a borrower gets each spare worker at most once (3 workers, keep=1). C also sends

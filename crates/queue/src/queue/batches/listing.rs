@@ -7,7 +7,7 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::batch::{BatchJob, BatchQuery};
 use mutirao_wire::time::Time;
-use mutirao_wire::{BatchName, BatchView, BatchesAnswer, JOBS_PAGE, JobStatus, NamesQuery, literal};
+use mutirao_wire::{BatchName, BatchView, BatchesAnswer, JOBS_PAGE, JobStatus, NamesQuery};
 
 use super::{BatchEditor, BatchReader};
 use crate::queue::signed_time::SignedTime;
@@ -75,7 +75,7 @@ impl BatchReader<'_> {
                     && !batch.has_missing_jobs()
                     && !batch.jobs.is_empty(),
             );
-            literal!(BatchView {
+            BatchView {
                 name: name.clone(),
                 owners: self.owners_of(name),
                 contributors: batch.users.contributors(),
@@ -91,8 +91,8 @@ impl BatchReader<'_> {
                 is_outdated: None,
                 traffic: Default::default(),
                 throttle: Default::default(),
-                gaps: Default::default()
-            })
+                gaps: Default::default(),
+            }
         });
         BatchesAnswer { batches: batches.collect(), more: rows.next().is_some() }
     }

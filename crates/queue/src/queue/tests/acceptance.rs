@@ -22,7 +22,7 @@ fn in_memory_a_job_is_accepted_and_settled_at_once_and_nothing_is_written() {
     let view = harness.view(number);
     assert_eq!((view.status, view.attempt, view.worker.as_ref().map(ServerId::as_str)), (JobStatus::Ok, 1, Some("W1")));
     assert_eq!((view.result, view.reason), (Json::new("42"), None));
-    assert_eq!(harness.last_ticket, Ticket(0));
+    assert_eq!(harness.last_seq, WriteSeq(0));
 }
 
 #[test]
@@ -30,7 +30,7 @@ fn a_job_is_queued_only_once_its_put_is_written() {
     let mut harness = QueueHarness::durable();
     let number = harness.submit(keyed("a"));
     let effects = harness.effects();
-    let [QueueEffect::Output(Output::Write { ticket: Ticket(1), write })] = &effects[..] else { panic!("{effects:?}") };
+    let [QueueEffect::Output(Output::Write { seq: WriteSeq(1), write })] = &effects[..] else { panic!("{effects:?}") };
     let JobWrite::Put { number: put, spec } = &**write else { panic!("{write:?}") };
     assert_eq!((*put, spec.key.as_deref(), spec.attempts, spec.timeout), (number, Some("a"), 3, SECOND * 600));
     assert_eq!(harness.next(), []);

@@ -25,12 +25,8 @@ impl QueueHarness {
 
     /// Adds a job with these dependencies to the batch `next`.
     fn dependent(&mut self, after: Option<Box<After>>) -> JobNumber {
-        let options = literal!(JobOptions {
-            batch: Some(name("next")),
-            identity: Some(name("i")),
-            after,
-            ..JobOptions::default()
-        });
+        let options =
+            JobOptions { batch: Some(name("next")), identity: Some(name("i")), after, ..JobOptions::default() };
         let Ok(SubmitResult::New(number)) = self.queue.submit_with(job("work"), Some(&options), self.now) else {
             panic!("the job is refused")
         };

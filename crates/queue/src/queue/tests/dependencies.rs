@@ -7,11 +7,11 @@ use super::*;
 
 fn options(batch: Option<&str>, after: &[&str]) -> JobOptions {
     let after = After::of(after.iter().map(|text| name(text)));
-    literal!(JobOptions { batch: batch.map(name), after, ..JobOptions::default() })
+    JobOptions { batch: batch.map(name), after, ..JobOptions::default() }
 }
 
 fn open() -> Gaps {
-    literal!(Gaps { open: vec![OpenMark::default()], ..Gaps::default() })
+    Gaps { open: vec![OpenMark::default()], ..Gaps::default() }
 }
 
 impl QueueHarness {
@@ -173,7 +173,7 @@ fn a_restart_holds_a_job_also_for_jobs_that_joined_the_batch_after_it() {
     ];
     let numbers = [0, 1, 2].map(|count| JobNumber::new(6, count).unwrap());
     for (number, (options, state)) in numbers.into_iter().zip(jobs) {
-        let key = Some(literal!(StoredOptions { options, ..StoredOptions::default() }).join(None));
+        let key = Some(StoredOptions { options, ..StoredOptions::default() }.join(None));
         let spec = JobSpec { key, ..spec(Duration::ZERO, 4) };
         harness.queue.restore(stored(number, spec, state, SECOND, SECOND), harness.now);
     }

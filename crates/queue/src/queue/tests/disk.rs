@@ -11,17 +11,17 @@ fn a_failed_result_write_is_retried_and_the_result_is_not_reported_until_then() 
     harness.finish(&assignment.attempt, "W1", done());
     harness.effects();
     harness.write_failed(3, 3);
-    for (ticket, pause) in [(4, 1), (5, 2), (6, 4)] {
+    for (seq, pause) in [(4, 1), (5, 2), (6, 4)] {
         assert!(!harness.queue.is_settled(number));
         harness.effects();
         harness.advance(SECOND * pause - Duration::from_micros(1));
-        assert!(harness.effects().is_empty(), "a pause of {pause} s before ticket {ticket}");
+        assert!(harness.effects().is_empty(), "a pause of {pause} s before ticket {seq}");
         harness.advance(Duration::from_micros(1));
         let effects = harness.effects();
         assert!(matches!(writes(&effects)[..], [JobWrite::State { state: StoredState::Ended(_), .. }]), "{effects:?}");
-        assert_eq!(harness.last_ticket, Ticket(ticket));
-        if ticket < 6 {
-            harness.write_failed(ticket, ticket);
+        assert_eq!(harness.last_seq, WriteSeq(seq));
+        if seq < 6 {
+            harness.write_failed(seq, seq);
         }
     }
     harness.written();
@@ -49,11 +49,11 @@ fn results_wait_while_the_disk_is_failing_and_are_settled_when_it_recovers() {
             |effect| matches!(effect, QueueEffect::Notice(QueueNotice::Refused { number, .. }) if *number == probe)
         )
     );
-    assert_eq!(harness.last_ticket, Ticket(301), "nothing is written to a failing disk before its time");
+    assert_eq!(harness.last_seq, WriteSeq(301), "nothing is written to a failing disk before its time");
     harness.advance(SECOND);
-    assert_eq!(harness.last_ticket, Ticket(301 + 64), "first a small batch");
+    assert_eq!(harness.last_seq, WriteSeq(301 + 64), "first a small batch");
     harness.written();
-    assert_eq!(harness.last_ticket, Ticket(301 + 300), "then the rest");
+    assert_eq!(harness.last_seq, WriteSeq(301 + 300), "then the rest");
     harness.written();
     let settled = harness
         .effects()
@@ -75,7 +75,7 @@ fn a_later_write_does_not_settle_a_job_while_an_earlier_one_is_outstanding() {
     harness.finish(&second.attempt, "W1", done());
     harness.effects();
     harness.write_failed(3, 3);
-    harness.queue.on_written(Ticket(5), harness.now);
+    harness.queue.on_written(WriteSeq(5), harness.now);
     let effects = harness.effects();
     assert!(!effects.contains(&QueueEffect::Notice(QueueNotice::Settled(number))), "{effects:?}");
     assert!(matches!(writes(&effects)[..], [JobWrite::State { state: StoredState::Ended(_), .. }]), "{effects:?}");

@@ -7,7 +7,7 @@ use super::*;
 #[test]
 fn only_the_output_of_the_running_attempt_is_shown_and_only_on_request() {
     let shown = |harness: &QueueHarness, output| {
-        let query = literal!(RecordsQuery { output, ..RecordsQuery::default() });
+        let query = RecordsQuery { output, ..RecordsQuery::default() };
         harness.queue.report().records(&query, &|_| None, harness.now).jobs.remove(0).view.result
     };
     let mut harness = QueueHarness::memory();

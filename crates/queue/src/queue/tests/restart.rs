@@ -20,8 +20,8 @@ fn a_long_attempt_is_persisted_once_and_nothing_waits_for_the_write() {
     assert_eq!(writes(&harness.effects()), [] as [&JobWrite; 0], "once");
     // If the write that records an attempt's start fails, the job is unaffected. No further starts are written while
     // the disk is failing.
-    let last = harness.last_ticket.0;
-    harness.queue.on_written(Ticket(last - 1), harness.now);
+    let last = harness.last_seq.0;
+    harness.queue.on_written(WriteSeq(last - 1), harness.now);
     harness.write_failed(last, last);
     harness.effects();
     assert_eq!(harness.finish(&attempts[1], "W2", failed("x")), FinishResult::Recorded(long));

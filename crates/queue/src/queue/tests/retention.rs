@@ -20,7 +20,7 @@ fn results_expire_by_count_and_age_and_their_removal_is_persisted() {
     assert_eq!(writes(&harness.effects()), [&JobWrite::Remove { number: numbers[0] }]);
     assert_eq!(harness.queue.counts().ok, 2);
     assert_eq!(harness.queue.report().view(numbers[0], harness.now, false), None);
-    let removed = harness.last_ticket.0;
+    let removed = harness.last_seq.0;
     harness.write_failed(removed, removed);
     harness.effects();
     harness.advance(SECOND);

@@ -8,8 +8,7 @@ use crate::queue::MergeResult;
 impl QueueHarness {
     /// Retries a job with 4 slots and a timeout of 77 s. New files keep it in the lab.
     fn retry(&mut self, number: JobNumber, files: Option<&str>) -> Result<(), ErrorAnswer> {
-        let options =
-            literal!(RetryOptions { cancelled: true, slots: Some(4), memory: None, timeout: Some(SECOND * 77) });
+        let options = RetryOptions { cancelled: true, slots: Some(4), memory: None, timeout: Some(SECOND * 77) };
         let retry = RetryRequest {
             job: JobRef::Id(self.queue.id(number)),
             options,
@@ -48,7 +47,7 @@ fn a_revision_is_rewritten_until_durable_and_the_old_files_are_kept_until_then()
         harness.cancel_and_settle(number);
         harness.retry(number, Some(set)).unwrap();
     }
-    harness.write_failed(harness.last_ticket.0 - 1, harness.last_ticket.0);
+    harness.write_failed(harness.last_seq.0 - 1, harness.last_seq.0);
     harness.effects();
     assert_eq!(harness.queue.jobs().file_sets().count(), 2);
     harness.advance(SECOND);

@@ -10,12 +10,12 @@ use crate::history::History;
 fn with_one_job(queue: Option<&str>) -> (QueueHarness, JobNumber) {
     let mut harness = QueueHarness::durable();
     harness.queue.flush_completions(&mut History::default(), harness.now);
-    let options = literal!(JobOptions {
+    let options = JobOptions {
         batch: Some(name("photos")),
         queue: queue.map(name),
         owner: Some("ana".into()),
         ..JobOptions::default()
-    });
+    };
     let submitted = harness.queue.submit_with(job("query"), Some(&options), harness.now);
     let Ok(SubmitResult::New(number)) = submitted else { panic!("{submitted:?}") };
     harness.collect();
@@ -42,7 +42,7 @@ fn assert_shown(harness: &QueueHarness, number: JobNumber, status: JobStatus) {
         assert_eq!(queue.jobs().counts_by_service()[0].current(asked), count as u64, "{asked:?}");
         let query = JobsQuery { list: true, status: Some(asked), ..JobsQuery::default() };
         assert_eq!(queue.report().list(&query, *now).0.len(), count, "{asked:?}");
-        let query = literal!(RecordsQuery { status: Some(asked), newest: Some(5), ..RecordsQuery::default() });
+        let query = RecordsQuery { status: Some(asked), newest: Some(5), ..RecordsQuery::default() };
         assert_eq!(queue.report().records(&query, &|_| None, *now).jobs.len(), count, "{asked:?}");
     }
 }
@@ -74,7 +74,7 @@ fn a_job_is_shown_as_running_until_its_end_is_stored() {
         let (mut harness, number) = with_one_job(queue);
         let assignment = harness.start_and_persist(number, "W1");
         harness.finish(&assignment.attempt, "W1", done());
-        harness.write_failed(harness.last_ticket.0, harness.last_ticket.0);
+        harness.write_failed(harness.last_seq.0, harness.last_seq.0);
         harness.advance(SECOND);
         let ends = |harness: &QueueHarness| harness.queue.jobs().counts_by_service()[0].finished(JobStatus::Ok);
         assert_shown(&harness, number, JobStatus::Running);

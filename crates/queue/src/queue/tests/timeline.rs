@@ -96,7 +96,7 @@ fn a_job_that_ends_in_the_moment_of_an_answer_is_in_the_next_one() {
 fn pages_fit_in_one_message_and_list_each_job_of_a_batch_once() {
     let mut harness = with_history();
     let batch = Some(name("b"));
-    let in_batch = literal!(JobOptions { batch: batch.clone(), ..JobOptions::default() });
+    let in_batch = JobOptions { batch: batch.clone(), ..JobOptions::default() };
     let mut assignments = Vec::new();
     for nth in 0..3000 {
         let options = (nth % 3 > 0).then_some(&in_batch);

@@ -46,7 +46,7 @@ impl MeteredQueue {
         }
         self.history.usage = UsageMeter::restored(self.snapshot.clone());
         queue.start_reporting_runs(&self.history.usage.start(false, now.since(Time::ZERO), now));
-        self.harness = QueueHarness { queue, now, effects: Vec::new(), last_ticket: Ticket(0) };
+        self.harness = QueueHarness { queue, now, effects: Vec::new(), last_seq: WriteSeq(0) };
         self.step(|_| {});
     }
 
@@ -83,7 +83,7 @@ impl MeteredQueue {
     }
 
     fn submit(&mut self, needs: Needs) -> JobNumber {
-        let options = literal!(JobOptions { needs, owner: Some("ana".to_owned()), ..JobOptions::default() });
+        let options = JobOptions { needs, owner: Some("ana".to_owned()), ..JobOptions::default() };
         let result = self.step(|it| it.queue.submit_with(job("query"), Some(&options), it.now));
         let Ok(SubmitResult::New(number)) = result else { panic!("{result:?}") };
         self.sync();
@@ -110,7 +110,7 @@ impl MeteredQueue {
 
     /// Submits a job that `backup` replicates, and returns its numbers on both masters.
     fn submit_replicated(&mut self, backup: &mut MeteredQueue) -> [JobNumber; 2] {
-        let options = literal!(JobOptions { copies: Some(2), owner: Some("ana".to_owned()), ..JobOptions::default() });
+        let options = JobOptions { copies: Some(2), owner: Some("ana".to_owned()), ..JobOptions::default() };
         let result = self.step(|it| it.queue.submit_with(job("query"), Some(&options), it.now));
         let Ok(SubmitResult::New(number)) = result else { panic!("{result:?}") };
         self.sync_replicas();

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::unbounded;
-use mutirao_state_machine::LogTicket;
+use mutirao_state_machine::GroupWriteSeq;
 
 use super::*;
 use crate::group::{GroupNote, GroupStore};
@@ -27,7 +27,7 @@ fn commits_with_one_and_with_many_in_flight() {
         while started.elapsed() < MEASURE_TIME {
             while next < written + in_flight {
                 next += 1;
-                writer.push(LogTicket(next), append(next, next, 1));
+                writer.push(GroupWriteSeq(next), append(next, next, 1));
             }
             writer.flush();
             match notes.recv_timeout(Duration::from_secs(20)).unwrap() {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, unbounded};
-use mutirao_state_machine::LogTicket;
+use mutirao_state_machine::GroupWriteSeq;
 
 use super::*;
 use crate::group::{GROUP, GroupNote, GroupStore, GroupWriter, describe, writer};
@@ -26,8 +26,8 @@ fn start(store: GroupStore) -> (GroupWriter, Receiver<GroupNote>) {
 fn wait(notes: &Receiver<GroupNote>, through: u64) {
     loop {
         match notes.recv_timeout(DEADLINE).expect("a note in time") {
-            GroupNote::Written { through: written } if written == LogTicket(through) => return,
-            GroupNote::Written { through: written } => assert!(written < LogTicket(through)),
+            GroupNote::Written { through: written } if written == GroupWriteSeq(through) => return,
+            GroupNote::Written { through: written } => assert!(written < GroupWriteSeq(through)),
             note => panic!("{note:?}"),
         }
     }
@@ -40,20 +40,20 @@ fn a_group_survives_and_a_state_id_lasts_from_the_first_start() {
     assert_eq!((&fresh, rolled_back), (&StoredGroup::fresh(fresh.state_id.clone()), None));
     assert_eq!(describe(&fresh), "no group yet");
     drop(store);
-    let mut ticket = 0;
+    let mut seq = 0;
     let mut model = fresh;
     for batches in script().chunks(3) {
         let (store, found, rolled_back) = open_store(dir.path());
         assert_eq!((found, rolled_back), (model.clone(), None));
         let (mut writer, notes) = start(store);
         for write in batches.iter().flatten() {
-            ticket += 1;
-            writer.push(LogTicket(ticket), write.clone());
+            seq += 1;
+            writer.push(GroupWriteSeq(seq), write.clone());
             model.apply(write.clone()).unwrap();
         }
         writer.flush();
         writer.flush();
-        wait(&notes, ticket);
+        wait(&notes, seq);
     }
     let found = open_store(dir.path()).1;
     assert_eq!(found, model);
@@ -76,7 +76,7 @@ fn queued_writes_are_stored_on_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let (mut writer, notes) = start(open_store(dir.path()).0);
     for index in 1..=3_000 {
-        writer.push(LogTicket(index), append(index, index, 1));
+        writer.push(GroupWriteSeq(index), append(index, index, 1));
         if index % 100 == 0 {
             writer.flush();
         }
@@ -94,13 +94,13 @@ fn a_failing_disk_is_reported_once_and_nothing_is_written_until_it_recovers() {
     let (send, notes) = unbounded();
     let mut writer = writer::start(Some(log), move |note| drop(send.send(note))).unwrap();
     disk.fail(0, usize::MAX / 2, DiskFault::FailAfter);
-    writer.push(LogTicket(1), belong(1));
+    writer.push(GroupWriteSeq(1), belong(1));
     writer.flush();
     match notes.recv_timeout(DEADLINE).unwrap() {
         GroupNote::Trouble { reason } => assert!(reason.contains("cannot") && !reason.contains(SECRET), "{reason}"),
         note => panic!("{note:?}"),
     }
-    writer.push(LogTicket(2), vote(3, 1, 0));
+    writer.push(GroupWriteSeq(2), vote(3, 1, 0));
     writer.flush();
     let before = disk.operations();
     let started = Instant::now();
@@ -120,9 +120,9 @@ fn a_failing_disk_is_reported_once_and_nothing_is_written_until_it_recovers() {
 fn an_inconsistent_write_blocks_all_later_writes() {
     let dir = tempfile::tempdir().unwrap();
     let (mut writer, notes) = start(open_store(dir.path()).0);
-    writer.push(LogTicket(1), belong(1));
-    writer.push(LogTicket(2), append(7, 7, 1));
-    writer.push(LogTicket(3), vote(3, 1, 0));
+    writer.push(GroupWriteSeq(1), belong(1));
+    writer.push(GroupWriteSeq(2), append(7, 7, 1));
+    writer.push(GroupWriteSeq(3), vote(3, 1, 0));
     writer.flush();
     let first = notes.recv_timeout(DEADLINE).unwrap();
     assert!(
@@ -130,7 +130,7 @@ fn an_inconsistent_write_blocks_all_later_writes() {
         "{first:?}"
     );
     wait(&notes, 1);
-    writer.push(LogTicket(4), vote(3, 1, 0));
+    writer.push(GroupWriteSeq(4), vote(3, 1, 0));
     drop(writer);
     assert_eq!(notes.iter().collect::<Vec<_>>(), []);
     let found = open_store(dir.path()).1;
@@ -142,20 +142,20 @@ fn in_memory_everything_is_written_at_once() {
     let (store, found) = GroupStore::in_memory();
     assert_eq!(found, StoredGroup::fresh(found.state_id.clone()));
     let (mut writer, notes) = start(store);
-    writer.push(LogTicket(1), belong(1));
-    writer.push(LogTicket(2), vote(3, 1, 0));
+    writer.push(GroupWriteSeq(1), belong(1));
+    writer.push(GroupWriteSeq(2), vote(3, 1, 0));
     writer.flush();
-    assert_eq!(notes.recv_timeout(DEADLINE).unwrap(), GroupNote::Written { through: LogTicket(2) });
+    assert_eq!(notes.recv_timeout(DEADLINE).unwrap(), GroupNote::Written { through: GroupWriteSeq(2) });
 }
 
 #[test]
 fn a_torn_file_is_truncated_and_a_corrupt_one_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let (mut writer, notes) = start(open_store(dir.path()).0);
-    for (ticket, write) in [(1, belong(1)), (2, append(1, 1, 1))] {
-        writer.push(LogTicket(ticket), write);
+    for (seq, write) in [(1, belong(1)), (2, append(1, 1, 1))] {
+        writer.push(GroupWriteSeq(seq), write);
         writer.flush();
-        wait(&notes, ticket);
+        wait(&notes, seq);
     }
     drop(writer);
     let file = dir.path().join(GROUP).join("group-00000001.log");

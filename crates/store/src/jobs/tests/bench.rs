@@ -21,12 +21,12 @@ fn bench_store(writer: &mut JobWriter, notes: &Receiver<StoreNote>, size: u64, n
     while started.elapsed() < MEASURE_TIME {
         for _ in 0..size {
             *next += 1;
-            writer.push(Ticket(*next), Box::new(put(*next)));
+            writer.push(WriteSeq(*next), Box::new(put(*next)));
         }
         writer.flush();
         loop {
             match notes.recv_timeout(Duration::from_secs(20)).unwrap() {
-                StoreNote::Written { through } if through == Ticket(*next) => break,
+                StoreNote::Written { through } if through == WriteSeq(*next) => break,
                 note => assert!(matches!(note, StoreNote::Written { .. }), "{note:?}"),
             }
         }
@@ -83,10 +83,10 @@ fn a_million_jobs() {
     for batch in 0..1_000 {
         for count in 1..=1_000 {
             let number = batch * 1_000 + count;
-            writer.push(Ticket(number), Box::new(put(number)));
+            writer.push(WriteSeq(number), Box::new(put(number)));
         }
         writer.flush();
-        while !matches!(notes.recv().unwrap(), StoreNote::Written { through } if through == Ticket((batch + 1) * 1_000))
+        while !matches!(notes.recv().unwrap(), StoreNote::Written { through } if through == WriteSeq((batch + 1) * 1_000))
         {
         }
     }

@@ -8,7 +8,7 @@ mod store;
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::{JobEnd, JobNumber, JobSpec, JobWrite, StoredJob, StoredState, Ticket};
+use mutirao_state_machine::{JobEnd, JobNumber, JobSpec, JobWrite, StoredJob, StoredState, WriteSeq};
 use mutirao_wire::{JobStatus, Json, ServerId, ServiceName};
 
 use super::log::{JobLog, JobLogSizes};
@@ -136,7 +136,7 @@ impl ScriptOutcome {
 /// Writes a script to the log, with a compaction step after each batch. Stops when the result of a batch is unknown.
 fn run(log: &mut JobLog<SimLogDisk>, script: &[Vec<JobWrite>], outcome: &mut ScriptOutcome) {
     for batch in script {
-        let writes: Vec<_> = batch.iter().map(|write| (Ticket(1), Box::new(write.clone()))).collect();
+        let writes: Vec<_> = batch.iter().map(|write| (WriteSeq(1), Box::new(write.clone()))).collect();
         let (taken, result) = log.commit(&writes, 4_000);
         assert_eq!(taken, writes.len());
         log.index.check_invariants();

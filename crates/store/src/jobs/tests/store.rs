@@ -27,8 +27,8 @@ fn start(store: JobStore) -> (JobWriter, Receiver<StoreNote>) {
 fn wait(notes: &Receiver<StoreNote>, through: u64) {
     loop {
         match notes.recv_timeout(DEADLINE).expect("a note in time") {
-            StoreNote::Written { through: stored } if stored == Ticket(through) => return,
-            StoreNote::Written { through: stored } => assert!(stored < Ticket(through)),
+            StoreNote::Written { through: stored } if stored == WriteSeq(through) => return,
+            StoreNote::Written { through: stored } => assert!(stored < WriteSeq(through)),
             note => panic!("{note:?}"),
         }
     }
@@ -48,8 +48,8 @@ fn jobs_survive_and_starts_are_counted() {
         let batch = [put(first), put(first + 1), attempt(first, 1), end(first + 1), remove(first)];
         // Job numbers must contain the current boot number.
         let batch = batch.map(|write| in_boot(write, boot));
-        for (ticket, write) in (1..).zip(&batch) {
-            writer.push(Ticket(ticket), Box::new(write.clone()));
+        for (seq, write) in (1..).zip(&batch) {
+            writer.push(WriteSeq(seq), Box::new(write.clone()));
         }
         writer.flush();
         writer.flush();
@@ -73,7 +73,7 @@ fn queued_writes_are_stored_on_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let (mut writer, notes) = start(open_store(dir.path(), Durability::Fsync).0);
     for count in 1..=5_000 {
-        writer.push(Ticket(count), Box::new(put(count)));
+        writer.push(WriteSeq(count), Box::new(put(count)));
         if count % 100 == 0 {
             writer.flush();
         }
@@ -92,8 +92,8 @@ fn a_batch_is_reported_as_failed_only_once_that_is_certain() {
     let mut writer = writer::start(Some(log), move |note| drop(send.send(note))).unwrap();
     // The write succeeds, its sync fails, and no new segment can be created.
     disk.fail(1, usize::MAX / 2, DiskFault::FailAfter);
-    writer.push(Ticket(1), Box::new(put(1)));
-    writer.push(Ticket(2), Box::new(put(2)));
+    writer.push(WriteSeq(1), Box::new(put(1)));
+    writer.push(WriteSeq(2), Box::new(put(2)));
     writer.flush();
     let started = Instant::now();
     while disk.operations() < 6 {
@@ -102,12 +102,12 @@ fn a_batch_is_reported_as_failed_only_once_that_is_certain() {
     }
     disk.heal();
     match notes.recv_timeout(DEADLINE).unwrap() {
-        StoreNote::Failed { from: Ticket(1), through: Ticket(2), reason } => {
+        StoreNote::Failed { from: WriteSeq(1), through: WriteSeq(2), reason } => {
             assert!(reason.contains("cannot sync dir/log-00000001.log"), "{reason}");
         }
         note => panic!("{note:?}"),
     }
-    writer.push(Ticket(3), Box::new(put(3)));
+    writer.push(WriteSeq(3), Box::new(put(3)));
     writer.flush();
     wait(&notes, 3);
     let cut = disk.power_cut(SurvivingWrites::All);
@@ -122,13 +122,13 @@ fn memory_durability_counts_boots_and_leaves_the_log_untouched() {
     assert_eq!((recovered.boot, recovered.left_alone), (1, None));
     assert!(!dir.path().join(JOBS).exists());
     let (mut writer, notes) = start(store);
-    writer.push(Ticket(1), Box::new(put(1)));
+    writer.push(WriteSeq(1), Box::new(put(1)));
     writer.flush();
     wait(&notes, 1);
     drop(writer);
 
     let (mut writer, notes) = start(open_store(dir.path(), Durability::Fsync).0);
-    writer.push(Ticket(1), Box::new(in_boot(put(2), 2)));
+    writer.push(WriteSeq(1), Box::new(in_boot(put(2), 2)));
     writer.flush();
     wait(&notes, 1);
     drop(writer);
@@ -145,7 +145,7 @@ fn a_boot_number_is_never_reused() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store(dir.path(), Durability::Fsync);
     let (mut writer, notes) = start(store);
-    writer.push(Ticket(1), Box::new(put(1)));
+    writer.push(WriteSeq(1), Box::new(put(1)));
     writer.flush();
     wait(&notes, 1);
     drop(writer);
@@ -177,10 +177,10 @@ fn a_boot_number_is_never_reused() {
 fn a_torn_file_is_truncated_and_a_corrupt_one_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let (mut writer, notes) = start(open_store(dir.path(), Durability::Fsync).0);
-    for ticket in 1..=2 {
-        writer.push(Ticket(ticket), Box::new(put(ticket)));
+    for seq in 1..=2 {
+        writer.push(WriteSeq(seq), Box::new(put(seq)));
         writer.flush();
-        wait(&notes, ticket);
+        wait(&notes, seq);
     }
     drop(writer);
     let file = dir.path().join(JOBS).join("jobs-00000001.log");
@@ -208,7 +208,7 @@ fn a_job_with_a_new_description_keeps_its_state_and_its_age() {
     let changed = JobSpec { delay: Duration::from_secs(3), ..spec(2) };
     let again = JobWrite::Put { number: number(1), spec: changed.clone() };
     for (write, now) in [(put(1), 1_000), (attempt(1, 2), 2_000), (again, 4_000)] {
-        log.commit(&[(Ticket(1), Box::new(write))], now).1.unwrap();
+        log.commit(&[(WriteSeq(1), Box::new(write))], now).1.unwrap();
     }
     let job = scan(&disk).unwrap().jobs.remove(0);
     assert_eq!((job.spec, job.age), (changed, Duration::from_secs(4)));

@@ -16,7 +16,7 @@ use crate::{Body, JobAnswer, JobTask, Permission, Redirect, ServerId, decode};
 const HANDSHAKE: [(&str, &str); 2] = [("AUTH", "CHALLENGE"), ("AUTH", "PROVE")];
 
 /// Answers that are only sent to other nodes.
-const NODE_ONLY_ANSWERS: [&str; 6] = ["FleetOrders", "ElectVote", "AgreeAnswer", "Admission", "LoanDone", "AuthProof"];
+const NODE_ONLY_ANSWERS: [&str; 6] = ["AppOrders", "ElectVote", "AgreeAnswer", "Admission", "LoanDone", "AuthProof"];
 
 const USAGE: &[FieldSchema] =
     &[field("USAGE", Schema::TEXT, "How the task is used."), field("EXAMPLE", Schema::TEXT, "A line to type.")];

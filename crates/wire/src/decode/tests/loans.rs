@@ -541,7 +541,7 @@ fn overlong_lists_are_truncated_and_unknown_envelopes_are_ignored() {
     for line in [r#"{"type":"request_kitchen","payload":{}}"#, r#"{"TYPE":"REQUEST"}"#, r#"{"type":"elect_me"}"#] {
         assert!(is_ignored(line), "{line}");
     }
-    assert_eq!(body(r#"{"TASK":"REDIRECT"}"#), Body::WhereTo { hops: 0 }, "a question");
+    assert_eq!(body(r#"{"TASK":"REDIRECT"}"#), Body::RedirectQuestion { hops: 0 }, "a question");
     let there = r#"{"TASK":"REDIRECT","RESPONSE":"REDIRECT","TARGET":"127.0.0.1:1"}"#;
     assert!(matches!(body(there), Body::Redirect(_)), "an answer");
     assert_eq!(body(r#"{"type":"request_help","payload":{},"TASK":"LOAD"}"#), Body::Load, "a task is a task");
@@ -689,7 +689,7 @@ fn the_lines_of_2025_2_are_read_in_either_letter_case() {
         assert_eq!(lower_shape, lowered, "{lower}");
     }
     // A bare REDIRECT is not a move command in either case.
-    assert_eq!(read(br#"{"task":"redirect"}"#).unwrap().0.body, Body::WhereTo { hops: 0 });
+    assert_eq!(read(br#"{"task":"redirect"}"#).unwrap().0.body, Body::RedirectQuestion { hops: 0 });
 }
 
 /// The loan exchanges in the recordings `2025-2-pushed`, `2026-1-dialled` and `2026-1-queued`, line by line, without

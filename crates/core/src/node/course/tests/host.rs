@@ -10,7 +10,7 @@ use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine as core;
 use mutirao_state_machine::course_state::CourseState;
-use mutirao_state_machine::{Config, Identity, LinkId, LoadConfig, Outcome, Output, Ticket, WorkerConfig};
+use mutirao_state_machine::{Config, Identity, LinkId, LoadConfig, Outcome, Output, WorkerConfig, WriteSeq};
 use mutirao_wire::course::{Master, Party, Range};
 use mutirao_wire::time::{Time, micros};
 use mutirao_wire::{Address, Decoded, Json, Prepared, Role, ServerId, ServiceName, ServiceOffer, Session};
@@ -44,7 +44,7 @@ pub(super) struct ReplayHost<'a> {
     /// Whether disk writes are stalled.
     pub(super) is_stalled: bool,
     /// The ticket of the most recent stalled job write.
-    unwritten: Option<Ticket>,
+    unwritten: Option<WriteSeq>,
     accepted: u64,
     task: Option<Box<core::Run>>,
     /// Every line so far, by its `message_id`.
@@ -134,8 +134,8 @@ impl<'a> ReplayHost<'a> {
             let mut out = Vec::new();
             let input = session.poll(&prepared, &mut bytes, self.now, &mut out).map(|decoded| {
                 let Decoded::Message(message) = decoded else { panic!("{decoded:?} for {text}") };
-                match session.take_turn(&message) {
-                    Some(turn) => Input::Request { link, turn, message },
+                match session.number_request(&message) {
+                    Some(seq) => Input::Request { link, seq, message },
                     None => Input::Message { link, message },
                 }
             });
@@ -189,13 +189,11 @@ impl<'a> ReplayHost<'a> {
                 self.links.insert(link, (Session::opened(None), Some(address)));
                 return Some(Input::LinkOpened { link, local, remote });
             }
-            Output::Write { ticket, .. } if self.is_stalled => self.unwritten = Some(ticket),
-            Output::Write { ticket, .. } => return Some(Input::Written { through: ticket }),
+            Output::Write { seq, .. } if self.is_stalled => self.unwritten = Some(seq),
+            Output::Write { seq, .. } => return Some(Input::Written { through: seq }),
             Output::Send { link, message } => self.write(link, |session, out| session.send(&message, out)),
-            Output::Answer { link, turn, message } => {
-                self.write(link, |it, out| it.answer(turn, message.as_ref(), out))
-            }
-            Output::Postpone { link, turn } => self.write(link, |session, out| session.postpone(turn, out)),
+            Output::Answer { link, seq, message } => self.write(link, |it, out| it.answer(seq, message.as_ref(), out)),
+            Output::Postpone { link, seq } => self.write(link, |session, out| session.postpone(seq, out)),
             Output::Close { link } => drop(self.links.remove(&link)),
             Output::Start(task) => self.task = Some(task),
             _ => {}
