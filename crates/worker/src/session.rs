@@ -300,7 +300,7 @@ impl WorkerMachine {
             session.alive_sent_at.get_or_insert(now);
         }
         let capacity = self.jobs.reservations.free_for_jobs(self.jobs.slots);
-        let mut slots = if self.refuses_jobs() { 0 } else { capacity.slots() };
+        let slots = if self.refuses_jobs() { 0 } else { capacity.slots() };
         let mut resources = services.as_ref().and_then(|_| capacity.free_resources()).map(Box::new);
         if let Some(resources) = &mut resources {
             self.report_gpus(resources);
