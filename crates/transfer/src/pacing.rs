@@ -108,9 +108,10 @@ pub(crate) fn answer(
         if request.next {
             to.key += " next";
         }
-        // A trial, which is a speed test of the master as a source, never waits.
-        if shared.is_trial(request) {
-            to.max_wait = Duration::ZERO;
+        // Only neighbours keep the limited `max_wait`. Other workers wait without a limit, except for a trial (a speed
+        // test of the master as a source), which never waits.
+        if !to.is_neighbour {
+            to.max_wait = if shared.is_trial(request) { Duration::ZERO } else { Duration::MAX };
         }
         let id = shared.pacer.lock().0.add(to, size, now());
         let mut position = QueuePosition { pacer: &shared.pacer, id, unreported: 0 };
@@ -127,6 +128,8 @@ impl Transfers<'_> {
         let job_id = attempt_of(&folder)?.job_id;
         let view = self.host.view();
         let (_, job) = view.files_of(&job_id, self.now)?;
-        Some(Recipient { key: folder, worker: job.worker, is_neighbour: lender.is_some(), max_wait: Duration::MAX })
+        // Our own workers go first, so a neighbour could otherwise wait for ever.
+        let max_wait = view.time_limit_of(&job_id)? / 4;
+        Some(Recipient { key: folder, worker: job.worker, is_neighbour: lender.is_some(), max_wait })
     }
 }

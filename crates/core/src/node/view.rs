@@ -487,6 +487,12 @@ impl<'a> CoreView<'a> {
         self.node().queue.report().uncounted_attempts()
     }
 
+    /// The timeout of each attempt of a job.
+    pub fn time_limit_of(self, job: &JobId) -> Option<Duration> {
+        let queue = &self.node().queue;
+        Some(queue.job(queue.number(job)?)?.timeout())
+    }
+
     /// A job's file set and client-visible state. `None` if it has no files.
     pub fn files_of(self, job: &JobId, now: Time) -> Option<(&'a ServiceName, JobView)> {
         let queue = &self.node().queue;
