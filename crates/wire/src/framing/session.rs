@@ -322,10 +322,10 @@ mod tests {
             seqs
         }
 
-        /// Completes a turn, and returns the `SEQ` of each line written as a result.
-        fn answer(&mut self, seq: RequestSeq, seq: Option<u64>) -> String {
+        /// Answers a request, and returns the `SEQ` of each line written as a result.
+        fn answer(&mut self, request: RequestSeq, seq: Option<u64>) -> String {
             let message = seq.map(|seq| Message::plain(Body::EventsAnswer { seq }));
-            self.session.answer(seq, message.as_ref(), &mut self.out);
+            self.session.answer(request, message.as_ref(), &mut self.out);
             self.take_output()
         }
 
