@@ -8,7 +8,6 @@ use mutirao_cli_support::{CliResult, CommandError, credentials};
 use mutirao_client::ask::{AskError, NodeReply, RequestChannel, ask, follow_redirects, unexpected};
 use mutirao_client::command_result;
 use mutirao_client::question::question;
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::text::printable;
 use mutirao_wire::{
     Address, Body, Broadcast, BroadcastAnswer, Call, DEFAULT_CALL, Instance, Json, MAX_CALL, ServiceOffer,
@@ -175,7 +174,7 @@ fn offers(instances: &[Instance], style: OutputStyle) -> String {
     if rows.is_empty() {
         return "no service is offered here; start a worker or a master with --services DIR".to_owned();
     }
-    rows.order();
+    rows.sort();
     let is_described = rows.iter().any(|[.., version, description]| !version.is_empty() || !description.is_empty());
     table::grid(if is_described { &DESCRIBED_OFFERS } else { &OFFERS }, &rows, style.viewport()).join("\n")
 }

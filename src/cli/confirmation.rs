@@ -3,6 +3,7 @@
 //! The question guards against mistakes; masters decide what a token may do. It is asked only if standard error is a
 //! terminal. If standard input is something else, as under `xargs`, the answer is read from the controlling terminal.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal};
 
@@ -11,7 +12,6 @@ use mutirao_client::batches::{BatchSummary, current_user};
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::ask_about;
 use mutirao_client::waiting::{record_of, status_query};
-use mutirao_sorted::SortedSet;
 use mutirao_wire::text::{counted, one_line};
 use mutirao_wire::{BatchName, Body, JobRecord, JobRef, JobStatus, RecordsQuery};
 
@@ -74,7 +74,7 @@ pub(super) fn for_cancelling<'a>(
         owners.retain(|owner| Some(*owner) != user.as_deref());
         if !owners.is_empty() {
             let jobs = counted(owners.len() as u64, "unfinished job");
-            return require(&format!("Cancel {jobs} of {}?", Vec::from_iter(SortedSet::from_iter(owners)).join(", ")));
+            return require(&format!("Cancel {jobs} of {}?", Vec::from_iter(BTreeSet::from_iter(owners)).join(", ")));
         }
     }
     Ok(())

@@ -10,7 +10,6 @@ use mutirao_cli_support::CliResult;
 use mutirao_cli_support::option_types::whole_number;
 use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::question::{WithLines, question};
-use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
@@ -131,7 +130,7 @@ fn search_each(
         all.entries.extend(found.entries);
         all.next = all.next.or(found.next);
     }
-    all.entries.order_by_key(|entry| entry.age);
+    all.entries.sort_by_key(|entry| entry.age);
     if all.entries.len() > limit as usize {
         all.entries.truncate(limit as usize);
         all.next.get_or_insert_default();
@@ -176,6 +175,6 @@ fn listing(all: &HistoryAnswer, style: OutputStyle) -> CommandOutput {
     let text = if all.entries.is_empty() { "nothing found".to_owned() } else { lines.join("\n") };
     let missing = all.unreached.iter().map(|it| format!("not searched: {} at {}: {}", it.name, it.address, it.reason));
     let more = all.next.as_ref().map(|_| "there are older entries; raise --limit to see them".to_owned());
-    let err = SortedSet::from_iter(missing.chain(more)).iter().map(|note| one_line(note) + "\n").collect();
+    let err = BTreeSet::from_iter(missing.chain(more)).iter().map(|note| one_line(note) + "\n").collect();
     CommandOutput { err, ..CommandOutput::line(text, exit::OK) }
 }

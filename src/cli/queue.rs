@@ -1,5 +1,6 @@
 //! `node queue`: shows how the queues share the workers, and sets their weights and limits.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
@@ -12,7 +13,6 @@ use mutirao_client::failover::is_standby;
 use mutirao_client::gather::matching;
 use mutirao_client::question::{WithLines, all_pages};
 use mutirao_os::PROGRAM;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::{
     Body, JobStatus, NamesQuery, QueueView, QueuesAnswer, RecordsQuery, SHARE_PREFIX, ServiceName, Share,
 };
@@ -123,7 +123,7 @@ pub(super) fn not_found(name: &ServiceName) -> String {
 /// Merges the masters' queues by name, summing their unfinished jobs. The weight and limit come from the first master
 /// that lists the queue.
 fn summed(to: &ToArgs, parts: &[MasterAnswer<WithLines<Vec<QueueView>>>]) -> Result<Vec<QueueView>, AskError> {
-    let mut all = SortedMap::<&ServiceName, QueueView>::new();
+    let mut all = BTreeMap::<&ServiceName, QueueView>::new();
     for queue in parts.iter().flat_map(|part| &part.answer.1) {
         let Some(known) = all.get_mut(&queue.name) else {
             all.insert(&queue.name, queue.clone());

@@ -3,7 +3,8 @@
 //! An entry is removed only after its token has expired. Nodes can therefore merge their lists in any order, without a
 //! majority having to agree. The list is not in the ledger, because it must also reach workers and other groups.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_wire::{ErrorAnswer, ErrorCode};
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +18,7 @@ const CLOCK_SKEW: u64 = 24 * 3600;
 
 /// The revoked token ids, each with the token's expiry time if known.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Revocations(SortedMap<String, Option<u64>>);
+pub struct Revocations(BTreeMap<String, Option<u64>>);
 
 impl Revocations {
     /// Adds an id, and returns whether that changed the list. Fails if the list is full.

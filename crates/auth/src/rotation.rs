@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, thread};
 
-use mutirao_sorted::SliceOrder;
 
 use super::{Secret, SecretError, SecretKey};
 
@@ -86,7 +85,7 @@ pub fn read_keys(path: &Path) -> Result<Vec<SecretKey>, SecretError> {
     };
     // Skip hidden files, which editors and copying tools create.
     files.retain(|file| file.is_file() && file.file_name().is_some_and(|it| !it.as_encoded_bytes().starts_with(b".")));
-    files.order();
+    files.sort();
     for file in files {
         let key = Secret::read(&file).map(|secret| secret.current()).map_err(|error| match error {
             SecretError::File(..) => error,

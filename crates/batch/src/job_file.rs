@@ -1,6 +1,7 @@
 //! Reads and checks a file of jobs, one job at a time and in a limited amount of memory. The usual form is one JSON
 //! object on each line. Arrays and objects over several lines are also accepted if they are unambiguous.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Read, Seek, Write};
 use std::time::Duration;
@@ -8,7 +9,6 @@ use std::time::Duration;
 use memchr::{memchr, memchr_iter};
 use mutirao_client::engine::JobDraft;
 use mutirao_client::engine::command::CommandOptions;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::option_table::{JOB_OPTIONS, JobOption, OptionKind};
 use mutirao_wire::text::not_utf8;
 use mutirao_wire::{After, InvalidInput, JobOptions, Json, MAX_JSON_BYTES, ServiceMethod, Submission, Submit, quote};
@@ -412,11 +412,11 @@ fn read<T: DeserializeOwned>(key: &str, value: &RawValue, expected: &str) -> Res
 }
 
 /// The fields of a job by name. In the file, names may have any letter case.
-struct JobFields(SortedMap<String, Box<RawValue>>);
+struct JobFields(BTreeMap<String, Box<RawValue>>);
 
 impl JobFields {
     fn new(OrderedFields(entries): OrderedFields) -> Result<JobFields, String> {
-        let mut fields = SortedMap::new();
+        let mut fields = BTreeMap::new();
         for (key, value) in entries {
             let name = key.to_ascii_uppercase();
             // Unknown fields are refused, because a misspelt `PARAMS` would start the wrong work.

@@ -5,6 +5,7 @@
 //!
 //! A *run* is one submission of jobs by `node each` or `node submit --file`.
 
+use std::collections::BTreeMap;
 use std::cmp::Reverse;
 use std::io::{self, Cursor, Write};
 use std::time::Duration;
@@ -15,7 +16,6 @@ use mutirao_client::engine::results::CollectedJob;
 use mutirao_client::engine::saving::copy_result;
 use mutirao_client::engine::spill_map::SpillMap;
 use mutirao_client::files::outputs::JobOutputs;
-use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::text::{escape_controls, printable_with_tabs, to_utf8};
 use mutirao_wire::{Address, JobRecord, JobView, Json, Stream};
 use uuid::Uuid;
@@ -56,22 +56,22 @@ fn origin(job: &JobRecord) -> (Option<Uuid>, Option<usize>) {
 pub fn in_input_order(jobs: Vec<(Address, JobRecord)>) -> Vec<JobRecord> {
     // The masters' lists are merged by job age. Jobs on later pages of a listing seem older than they are, because they
     // were fetched later, so cap each age at that of the previous job.
-    let mut youngest = SortedMap::<Address, Duration>::new();
+    let mut youngest = BTreeMap::<Address, Duration>::new();
     let mut aged = Vec::new();
     for (master, job) in jobs {
         let age = youngest.entry(master).or_insert(Duration::MAX);
         *age = job.view.age.unwrap_or_default().min(*age);
         aged.push((*age, job));
     }
-    aged.order_by_key(|(age, _)| Reverse(*age));
-    let mut first_of_run = SortedMap::new();
+    aged.sort_by_key(|(age, _)| Reverse(*age));
+    let mut first_of_run = BTreeMap::new();
     let mut placed = Vec::new();
     for (nth, (_, job)) in aged.into_iter().enumerate() {
         let (run, position) = origin(&job);
         let first = if position.is_some() { *first_of_run.entry(run).or_insert(nth) } else { nth };
         placed.push(((first, position), job));
     }
-    placed.order_by_key(|(order, _)| *order);
+    placed.sort_by_key(|(order, _)| *order);
     let mut jobs = Vec::from_iter(placed.into_iter().map(|(_, job)| job));
     // After `--update`, jobs from several runs belong to one input list, so sort them by their position in it.
     mutirao_wire::batch::sort_by_position(&mut jobs, |job| job.options.identity.as_ref().and(job.options.position()));
@@ -93,7 +93,7 @@ pub fn missing_rows(jobs: &[JobRecord]) -> usize {
 
 /// The names of columns, each with the row and the position in which it first occurs.
 #[derive(Debug, Default)]
-struct ColumnOrder(SortedMap<String, (usize, usize)>);
+struct ColumnOrder(BTreeMap<String, (usize, usize)>);
 
 impl ColumnOrder {
     fn add(&mut self, row: usize, cells: &NamedCells) {
@@ -105,7 +105,7 @@ impl ColumnOrder {
 
     fn names(&self) -> Vec<&str> {
         let mut names: Vec<_> = self.0.iter().map(|(name, first)| (first, name.as_str())).collect();
-        names.order();
+        names.sort();
         names.into_iter().map(|(_, name)| name).collect()
     }
 }
@@ -263,7 +263,7 @@ pub(crate) fn inputs_in(row: &Json) -> Option<NamedCells> {
 
 /// Arranges the cells in the order of `columns`, with an empty string for each missing one.
 fn in_column_order(cells: NamedCells, columns: &[&str]) -> Vec<String> {
-    let mut cells: SortedMap<String, String> = cells.into_iter().collect();
+    let mut cells: BTreeMap<String, String> = cells.into_iter().collect();
     columns.iter().map(|name| cells.remove(*name).unwrap_or_default()).collect()
 }
 

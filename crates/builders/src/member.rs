@@ -1,5 +1,6 @@
 //! [`Member`], which embeds cluster membership and the shared key-value store in a program.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -13,7 +14,6 @@ use mutirao_client::credentials::{Credentials, TokenSource};
 use mutirao_core::CoreView;
 use mutirao_runtime::{Running, Settings};
 use mutirao_service::ExecutorConfig;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Config;
 use mutirao_transport::Certificates;
 use mutirao_wire::shared::TAG_PREFIX;
@@ -55,7 +55,7 @@ pub struct Member {
     running: Option<(Running, Client)>,
 }
 
-type ValueVersions = SortedMap<String, Version>;
+type ValueVersions = BTreeMap<String, Version>;
 type SetupFn = Box<dyn Fn(&mut Setup) + Send>;
 
 impl Member {

@@ -1,5 +1,6 @@
 //! The builders of nodes: [`Master`] and [`Worker`].
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::num::NonZero;
@@ -10,7 +11,6 @@ use std::time::Duration;
 use mutirao_auth::Secret;
 use mutirao_runtime::{NodeLaunch, Running, Stop};
 use mutirao_service::{Context, ExecutorConfig, Failure, Redis, Service, System};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Config, WorkerConfig};
 use mutirao_store::SealKey;
 use mutirao_transport::{Certificates, TokenFile};
@@ -26,7 +26,7 @@ const GRACE: Duration = Duration::from_secs(30);
 type MethodFn = Box<dyn Fn(&Value, &Context) -> Result<Value, Failure> + Send + Sync>;
 
 /// A service made of closures.
-struct Methods(ServiceName, SortedMap<ServiceName, MethodFn>);
+struct Methods(ServiceName, BTreeMap<ServiceName, MethodFn>);
 
 impl Service for Methods {
     fn offer(&self) -> ServiceOffer {
@@ -45,7 +45,7 @@ type OnEvent = Box<dyn FnMut(&Event) + Send>;
 /// The settings that both builders collect.
 struct BuilderParts {
     setup: Setup,
-    methods: SortedMap<ServiceName, SortedMap<ServiceName, MethodFn>>,
+    methods: BTreeMap<ServiceName, BTreeMap<ServiceName, MethodFn>>,
     events: OnEvent,
     /// The error from the first invalid argument.
     first_error: Option<StartError>,
@@ -55,7 +55,7 @@ impl BuilderParts {
     fn new(config: Config, services: ExecutorConfig) -> BuilderParts {
         BuilderParts {
             setup: Setup::new(config, services),
-            methods: SortedMap::new(),
+            methods: BTreeMap::new(),
             events: Box::new(|_| ()),
             first_error: None,
         }

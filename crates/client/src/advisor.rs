@@ -2,12 +2,12 @@
 //! installation, or that they need more slots. Each note is shown once. A background thread polls for the advice, so
 //! that no result is delayed. Each answer says whether to poll again.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use mutirao_sorted::SortedSet;
 use mutirao_wire::software::SoftwareAdvice;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
@@ -61,7 +61,7 @@ impl JobAdvisor {
             if options.delay.is_some_and(|delay| stopped.recv_timeout(delay) != Err(RecvTimeoutError::Timeout)) {
                 return;
             }
-            let mut shown = SortedSet::new();
+            let mut shown = BTreeSet::new();
             let mut backoff = POLL_BACKOFF;
             let mut is_last = false;
             while let Ok((_, answer)) = question::<WhyAnswer>(&mut master, query.clone(), Duration::ZERO) {

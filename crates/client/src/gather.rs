@@ -1,11 +1,10 @@
 //! Queries all masters of the cluster concurrently, and merges their lists of jobs, in which a replicated job counts
 //! once. The connected master is listed first. A query fails only if no master answers.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::cmp::Reverse;
 use std::time::Duration;
 
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::{Address, Body, ErrorCode, HelloAnswer, JobId, JobRecord, JobStatus, RecordsQuery};
 use serde_json::json;
 
@@ -73,7 +72,7 @@ pub(crate) fn gather_with_hello<T: Send>(
         }
     }
     if all.found.is_empty() {
-        all.unreachable.order_by_key(|error| (error.is_code(&ErrorCode::NotAMaster), !error.retry()));
+        all.unreachable.sort_by_key(|error| (error.is_code(&ErrorCode::NotAMaster), !error.retry()));
         return Err(all.unreachable.remove(0));
     }
     // If the user named a worker, it only served to discover the masters, so its error is not reported.

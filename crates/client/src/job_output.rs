@@ -13,10 +13,10 @@
 //!
 //! Each *attempt* of a job prints from the start. Its output is hidden for as long as it repeats what was written.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::mem;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::{Body, JobOutput, JobView, Json, Stream};
 
 use crate::ask::NodeReply;
@@ -154,7 +154,7 @@ pub struct OutputWriter {
     is_joining: bool,
     attempt: Attempt,
     /// The offset and the streams' positions of each replaced attempt. In a lab it may come back, and continue there.
-    interrupted: SortedMap<u32, (u64, [u64; 2])>,
+    interrupted: BTreeMap<u32, (u64, [u64; 2])>,
     /// In the order of `STREAMS`, as is `sinks`.
     streams: [StreamState; 2],
     sinks: [Box<dyn Write + Send>; 2],
@@ -168,7 +168,7 @@ impl OutputWriter {
             following,
             is_joining: matches!(following, Following::Late | Following::LateWithReports),
             attempt: Attempt::default(),
-            interrupted: SortedMap::new(),
+            interrupted: BTreeMap::new(),
             streams: Default::default(),
             sinks: [Box::new(out), Box::new(err)],
             faults: Faults::default(),

@@ -1,8 +1,8 @@
 //! Typed queries to a node, each of which expects one kind of answer, and paging through lists.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mutirao_sorted::SortedSet;
 use mutirao_wire::accounting::AccountingAnswer;
 use mutirao_wire::apps::{AppChanged, AppLines, AppsAnswer};
 use mutirao_wire::batch::BatchAnswer;
@@ -136,7 +136,7 @@ pub fn each_page<T: PagedAnswer, E: From<AskError>>(
     mut on_page: impl FnMut(&mut dyn RequestChannel, String, T) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut after = None;
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     loop {
         let (lines, page) = question::<T>(channel, body(after), extra_time)?;
         after = page.next();

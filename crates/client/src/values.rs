@@ -1,9 +1,9 @@
 //! The client API for the shared key-value store. It splits large values into protocol lines and reassembles them, so
 //! callers see only whole values.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::shared::{Change, Entry, KeyPage, Keys, MAX_VALUE_BYTES, Publish, Published, Read, Version, piece};
 use mutirao_wire::{Body, ErrorCode};
 
@@ -124,10 +124,10 @@ pub struct Changes {
     /// Fetches the values that are too long for the stream.
     reader: Client,
     /// The version of each key that was last delivered to the caller.
-    delivered: SortedMap<String, Version>,
+    delivered: BTreeMap<String, Version>,
     /// The keys and versions delivered before a reconnection that the new stream has not listed yet. Any that remain
     /// once it has caught up are reported as removed.
-    unconfirmed: SortedMap<String, Version>,
+    unconfirmed: BTreeMap<String, Version>,
     /// Whether the node has sent `CURRENT`, which is delivered after any missed removals.
     has_caught_up: bool,
 }

@@ -1,6 +1,7 @@
 //! Assigns sequence numbers to events, and tracks the links that have subscribed with `EVENTS`.
 
-use mutirao_sorted::SortedSet;
+use std::collections::BTreeSet;
+
 use mutirao_state_machine::LinkId;
 use mutirao_wire::facts::{EventDetail, Facts};
 use mutirao_wire::{Address, Event, EventKind, ServerId};
@@ -12,7 +13,7 @@ const MAX_STREAMS: usize = 1024;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct EventStreams {
     seq: u64,
-    streams: SortedSet<LinkId>,
+    streams: BTreeSet<LinkId>,
 }
 
 impl EventStreams {

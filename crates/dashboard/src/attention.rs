@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::expiry::{CredentialKind, CredentialLifetime};
 use mutirao_wire::gpus::is_unmeasured;
@@ -206,7 +205,7 @@ fn lost_members(state: &ClusterState, missed_voters: &[String]) -> Vec<(AlertKin
     }
     let mut lost: Vec<&str> =
         state.workers.values().filter(|it| it.status == LOST).map(|it| it.name.as_str()).collect();
-    lost.order();
+    lost.sort();
     let (text, remedy) = match lost.len() {
         0 => return found,
         1 => (format!("Worker {} is lost", lost[0]), "Start it again. To see what happened"),

@@ -4,9 +4,9 @@
 //! [`ClusterCollector::on_answer`] each later one. If a master refuses a task, only that task's statistics are
 //! missing. Times are durations since 1970.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::credit::{CreditTotals, TotalsQuery};
 use mutirao_wire::{Body, HistoryQuery, LoadAnswer, LoanView, ServerId, StatsAnswer, WorkerView};
 
@@ -25,7 +25,7 @@ pub(super) struct RoundResults {
     pub(super) load: Option<LoadAnswer>,
     pub(super) workers: Vec<WorkerView>,
     /// The cards of the workers that have any.
-    pub(super) gpus: SortedMap<ServerId, SortedMap<u32, GpuOverview>>,
+    pub(super) gpus: BTreeMap<ServerId, BTreeMap<u32, GpuOverview>>,
     pub(super) loans: Vec<LoanView>,
     pub(super) credit: Vec<CreditTotals>,
     pub(super) stats: Option<StatsAnswer>,
@@ -58,10 +58,10 @@ pub struct ClusterCollector {
     pub is_lab: bool,
     /// The lab's members. [`ClusterCollector::state`] marks the absent ones.
     pub presence: LabPresence,
-    sources: SortedMap<ServerId, MasterPoller>,
+    sources: BTreeMap<ServerId, MasterPoller>,
     pub(super) events: EventLog,
     /// The last known worker names, for when a worker is moving and no master lists it.
-    pub(super) names: SortedMap<String, String>,
+    pub(super) names: BTreeMap<String, String>,
 }
 
 impl ClusterCollector {

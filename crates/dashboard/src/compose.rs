@@ -1,9 +1,9 @@
 //! Merges the masters' reports into one [`ClusterState`]. The peer registry alone decides which masters are alive.
 
+use std::collections::BTreeMap;
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::facts::Facts;
 use mutirao_wire::{LoadField, LoanState, NodeEntry, ServiceStats, Status, WorkerState, quote};
 
@@ -189,9 +189,9 @@ fn master(
 
 /// The largest entries in a master's account of slot time lent to and borrowed from each partner. Partners that
 /// currently borrow slots come first, because the dashboard needs them to draw the arrows between farms.
-fn largest_credit_entries(report: &RoundResults) -> SortedMap<String, CreditOverview> {
+fn largest_credit_entries(report: &RoundResults) -> BTreeMap<String, CreditOverview> {
     let mut account: Vec<_> = report.credit.iter().collect();
-    account.order_by_key(|it| Reverse((it.lent_slots > 0, it.exchanged())));
+    account.sort_by_key(|it| Reverse((it.lent_slots > 0, it.exchanged())));
     let largest = account.into_iter().take(MAX_CREDIT_ENTRIES).map(|it| {
         let name = quote(&it.name, 64);
         let credit = CreditOverview {

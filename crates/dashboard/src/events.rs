@@ -1,9 +1,9 @@
 //! Collects the last hour's events from all masters for the dashboard, and removes redundant ones. HISTORY has the
 //! complete list.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::log_text::without_counts;
 use mutirao_wire::{DRAIN_PREFIX, EventKind, HistoryEntry, ServerId, quote};
 
@@ -30,17 +30,17 @@ const DUPLICATE_SECONDS: u64 = 30;
 #[derive(Default)]
 pub(super) struct EventLog {
     /// The events, by time and key.
-    all: SortedMap<(u64, u64), DashboardEvent>,
+    all: BTreeMap<(u64, u64), DashboardEvent>,
     last_key: u64,
     pub(super) losses: LostWorkers,
     /// The names of the drained members, by their key.
-    drained: SortedMap<String, String>,
+    drained: BTreeMap<String, String>,
 }
 
 impl EventLog {
     /// Adds a page of a master's history. `now` is the time since 1970.
     pub(super) fn add(&mut self, master: &ServerId, mut entries: Vec<HistoryEntry>, now: Duration) {
-        entries.order_by_key(|entry| entry.seq);
+        entries.sort_by_key(|entry| entry.seq);
         let events = entries.iter().map(|entry| DashboardEvent {
             time: now.saturating_sub(entry.age).as_secs(),
             master: key_of(master.as_str()),
@@ -119,7 +119,7 @@ impl EventLog {
 
     /// Replaces masters' keys (short ids) with their names in the event texts. A text may contain a key because gossip
     /// does not reveal a master's name at first.
-    pub(super) fn name_masters(&mut self, masters: &SortedMap<String, MasterOverview>) {
+    pub(super) fn name_masters(&mut self, masters: &BTreeMap<String, MasterOverview>) {
         for event in self.all.values_mut() {
             let Some(master) = masters.get(&event.about).filter(|it| !it.name.starts_with(&event.about)) else {
                 continue;
@@ -135,11 +135,11 @@ impl EventLog {
     }
 
     /// The events by key. Those that only duplicate another master's event are marked with `echo`.
-    pub(super) fn by_key(&self) -> SortedMap<u64, DashboardEvent> {
+    pub(super) fn by_key(&self) -> BTreeMap<u64, DashboardEvent> {
         // Maps each summary text to the time of its last non-duplicate event, and the masters that have reported it
         // since. If the same master reports it again, that is a new event and not a duplicate.
-        let mut seen: SortedMap<&str, (u64, Vec<&str>)> = SortedMap::new();
-        let mut events = SortedMap::new();
+        let mut seen: BTreeMap<&str, (u64, Vec<&str>)> = BTreeMap::new();
+        let mut events = BTreeMap::new();
         for ((time, key), event) in self.all.iter() {
             let (since, reporters) = seen.entry(&event.sentence).or_default();
             let is_known = !event.sentence.is_empty() && !reporters.is_empty() && *time <= *since + DUPLICATE_SECONDS;

@@ -1,6 +1,7 @@
 //! Describes a worker's GPUs in the same way for the dashboard, `top`, `member ls`, `doctor` and the metrics.
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_wire::WorkerView;
 use mutirao_wire::gpus::Gpu;
 use mutirao_wire::text::bytes_text;
@@ -31,7 +32,7 @@ pub struct GpuOverview {
 
 impl GpuOverview {
     /// Describes a worker's cards, by their position in its list.
-    pub fn all(gpus: &[Gpu]) -> SortedMap<u32, GpuOverview> {
+    pub fn all(gpus: &[Gpu]) -> BTreeMap<u32, GpuOverview> {
         let listed = (0..).zip(gpus).filter(|(_, gpu)| !gpu.is_forgotten);
         listed.map(|(unit, gpu)| (unit, GpuOverview::new(unit, gpu))).collect()
     }
@@ -65,7 +66,7 @@ impl GpuOverview {
             status: status.to_owned(),
             fault: gpu.fault.clone().or_else(|| gpu.warning.clone()).unwrap_or_default(),
             jobs: gpu.jobs.iter().map(|job| job.attempt.job_id.to_string()).collect(),
-            users: SortedSet::from_iter(gpu.jobs.iter().filter_map(|job| job.user.clone())).into_iter().collect(),
+            users: BTreeSet::from_iter(gpu.jobs.iter().filter_map(|job| job.user.clone())).into_iter().collect(),
         }
     }
 

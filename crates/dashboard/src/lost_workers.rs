@@ -1,6 +1,7 @@
 //! Remembers lost workers, so that the dashboard can still show them as missing after their master has forgotten them.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_wire::{EventKind, HistoryEntry, quote};
 
 use super::events::KEPT_SECONDS;
@@ -21,7 +22,7 @@ struct WorkerTransition {
 #[derive(Default)]
 pub(super) struct LostWorkers {
     /// The last transition of each worker, by its key.
-    transitions: SortedMap<String, WorkerTransition>,
+    transitions: BTreeMap<String, WorkerTransition>,
 }
 
 impl LostWorkers {
@@ -43,7 +44,7 @@ impl LostWorkers {
     /// Adds the workers that were lost in the last hour, and have neither come back nor been replaced.
     pub(super) fn add_to(&mut self, state: &mut ClusterState, max_workers: usize) {
         self.transitions.retain(|_, last| last.time + KEPT_SECONDS >= state.now);
-        let mut latest_of_name: SortedMap<&str, u64> = SortedMap::new();
+        let mut latest_of_name: BTreeMap<&str, u64> = BTreeMap::new();
         for other in self.transitions.values().filter(|other| !other.is_loss) {
             let latest = latest_of_name.entry(&other.worker.name).or_default();
             *latest = other.time.max(*latest);

@@ -3,7 +3,8 @@
 //! Lists are maps with short, stable keys, so that a change produces a small patch. For the same reason the state has
 //! timestamps rather than ages: seconds since 1970 on the sending node's clock. `None` and empty texts are omitted.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::GpuOverview;
@@ -30,28 +31,28 @@ pub struct ClusterState {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) lab: bool,
     /// The alerts for the operator. The keys sort the most urgent first.
-    pub attention: SortedMap<String, OperatorAlert>,
+    pub attention: BTreeMap<String, OperatorAlert>,
     pub totals: ClusterTotals,
-    pub masters: SortedMap<String, MasterOverview>,
-    pub workers: SortedMap<String, WorkerOverview>,
+    pub masters: BTreeMap<String, MasterOverview>,
+    pub workers: BTreeMap<String, WorkerOverview>,
     /// The number of jobs finished in each interval of the last five minutes, keyed by the interval's start time.
-    pub throughput: SortedMap<u64, u64>,
+    pub throughput: BTreeMap<u64, u64>,
     /// The events of the last hour, excluding job completions. Later events of a master have larger keys.
-    pub events: SortedMap<u64, DashboardEvent>,
+    pub events: BTreeMap<u64, DashboardEvent>,
     /// The proxies that discover their backend servers through this master, by URL, each with its number of servers per
     /// service.
-    pub proxies: SortedMap<String, SortedMap<String, usize>>,
+    pub proxies: BTreeMap<String, BTreeMap<String, usize>>,
     /// The apps of this master's group, by name.
-    pub apps: SortedMap<String, AppOverview>,
-    pub schedules: SortedMap<String, ScheduleOverview>,
+    pub apps: BTreeMap<String, AppOverview>,
+    pub schedules: BTreeMap<String, ScheduleOverview>,
     /// The batches that have unfinished jobs, or that have failed jobs and started within the last day.
-    pub batches: SortedMap<String, BatchOverview>,
+    pub batches: BTreeMap<String, BatchOverview>,
     /// The queues that have a configured weight or limit, or that have unfinished jobs and do not belong to a batch.
-    pub queues: SortedMap<String, QueueOverview>,
+    pub queues: BTreeMap<String, QueueOverview>,
     /// The other labs in this lab's circles, by name. Those that are connected are also listed under a master's
     /// `neighbours`.
-    #[serde(skip_serializing_if = "SortedMap::is_empty")]
-    pub circle_members: SortedMap<String, CircleMember>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub circle_members: BTreeMap<String, CircleMember>,
 }
 
 /// A lab that is a neighbour through a circle.
@@ -209,11 +210,11 @@ pub struct MasterOverview {
     pub oldest: Option<u64>,
     /// The number of the master's workers that are not listed in [`ClusterState::workers`].
     pub unlisted: u64,
-    pub services: SortedMap<String, JobsOverview>,
+    pub services: BTreeMap<String, JobsOverview>,
     /// The slot time lent to and borrowed from this master's main lending partners, by the partner's key. A partner may
     /// no longer be in `ClusterState::masters`.
-    #[serde(rename = "favours", skip_serializing_if = "SortedMap::is_empty")]
-    pub credit: SortedMap<String, CreditOverview>,
+    #[serde(rename = "favours", skip_serializing_if = "BTreeMap::is_empty")]
+    pub credit: BTreeMap<String, CreditOverview>,
     /// The slots currently lent, including those of whole workers. `None` if there are none or the master does not
     /// report them.
     pub lent_slots: Option<u64>,
@@ -223,8 +224,8 @@ pub struct MasterOverview {
     /// do not control its loans.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lends_slots: bool,
-    #[serde(skip_serializing_if = "SortedMap::is_empty")]
-    pub neighbours: SortedMap<String, NeighbourOverview>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub neighbours: BTreeMap<String, NeighbourOverview>,
 }
 
 /// A master of another cluster, as one master of this cluster sees it.
@@ -305,19 +306,19 @@ pub struct WorkerOverview {
     /// The number of slots, or 0 if unknown.
     pub slots: u32,
     /// The keys of the masters that borrow slots of this worker. The map is used as a set: every value is `true`.
-    #[serde(skip_serializing_if = "SortedMap::is_empty")]
-    pub borrowers: SortedMap<String, bool>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub borrowers: BTreeMap<String, bool>,
     /// The names of the neighbours that borrow slots of this worker.
-    #[serde(skip_serializing_if = "SortedMap::is_empty")]
-    pub neighbours: SortedMap<String, bool>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub neighbours: BTreeMap<String, bool>,
     /// Why the worker is not accepting guests at the moment.
     pub not_lent: Option<String>,
     /// The worker's host, if it has no name.
     pub host: Option<String>,
     pub tag: Option<String>,
     /// The worker's GPUs, by their position in its list.
-    #[serde(skip_serializing_if = "SortedMap::is_empty")]
-    pub gpus: SortedMap<u32, GpuOverview>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub gpus: BTreeMap<u32, GpuOverview>,
 }
 
 impl WorkerOverview {

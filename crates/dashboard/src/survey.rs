@@ -5,10 +5,9 @@
 //! never makes a master appear unresponsive. Apps and shared values are only requested from the local node, because the
 //! answer about apps waits for a majority and would delay the heartbeats on a link to another master.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::time::Duration;
 
-use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::apps::{AppView, AppsQuery};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery};
@@ -50,7 +49,7 @@ pub(super) struct SurveyFindings {
     /// The group's apps, as last reported. They can only be queried while the group has a quorum.
     pub(super) apps: Option<Vec<AppView>>,
     /// The shared values about schedules, tags and drained members, by key.
-    pub(super) records: SortedMap<String, (Version, Value)>,
+    pub(super) records: BTreeMap<String, (Version, Value)>,
 }
 
 #[derive(Default)]
@@ -188,7 +187,7 @@ fn keys(prefix: &str, after: Option<String>) -> Body {
 /// Builds the requests for each service's oldest waiting jobs, starting with the services that have the fewest running.
 fn probes(mut stats: StatsAnswer) -> impl Iterator<Item = Body> {
     stats.services.retain(|service| service.waiting > 0 && stats.oldest >= Some(STUCK_AFTER));
-    stats.services.order_by_key(|service| service.running);
+    stats.services.sort_by_key(|service| service.running);
     stats.services.into_iter().filter_map(|service| ServiceName::new(service.name)).take(MAX_PROBED).map(|name| {
         let status = Some(JobStatus::Queued);
         Body::Records(Box::new(RecordsQuery { status, service: Some(name), ..RecordsQuery::default() }))

@@ -3,7 +3,8 @@
 //! Entries must arrive in chronological order. Arrivals and departures that a loan implies are omitted, as are requests
 //! that are refused again for the same reason.
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_wire::EventKind::{self, *};
 use mutirao_wire::facts::Facts;
 use mutirao_wire::log_text::without_counts;
@@ -19,11 +20,11 @@ const MAX_REMEMBERED: usize = 1024;
 #[derive(Debug, Default)]
 pub struct EventFormatter {
     /// For each master, the last refusal of a loan request, and any later request that has not been printed yet.
-    refusals: SortedMap<String, (String, Option<String>)>,
+    refusals: BTreeMap<String, (String, Option<String>)>,
     /// Whether a lender has promised workers since this master became saturated.
     expects_borrowed: bool,
     /// The workers on loan, whose arrivals and departures are not printed.
-    on_loan: SortedSet<String>,
+    on_loan: BTreeSet<String>,
     /// The lent or borrowed worker whose return was reported by the previous history entry, if any.
     returned: Option<String>,
 }

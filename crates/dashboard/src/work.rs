@@ -1,11 +1,11 @@
 //! Adds summaries of the apps, tags, schedules, batches and queues to a [`ClusterState`]. The dashboard page fetches
 //! the details itself.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::cmp::Reverse;
 use std::time::Duration;
 
 use mutirao_conventions::batch_names::{full_name, short_name};
-use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::apps::{AppView, InstanceState, InstanceView, UNPLACED};
 use mutirao_wire::log_text::before;
 use mutirao_wire::shared::{RUN_PREFIX, SCHEDULE_PREFIX, TAG_PREFIX};
@@ -89,11 +89,11 @@ fn cause_in(reason: &str) -> &str {
 
 /// Adds up the batches and queues of these masters.
 pub(super) fn add_jobs<'a>(state: &mut ClusterState, is_lab: bool, masters: impl Iterator<Item = &'a SurveyFindings>) {
-    let mut batches: SortedMap<String, (Duration, BatchOverview)> = SortedMap::new();
-    let mut queues: SortedMap<String, QueueOverview> = SortedMap::new();
+    let mut batches: BTreeMap<String, (Duration, BatchOverview)> = BTreeMap::new();
+    let mut queues: BTreeMap<String, QueueOverview> = BTreeMap::new();
     let masters = Vec::from_iter(masters);
     let views = masters.iter().flat_map(|findings| &findings.batches);
-    let shared_names = SortedSet::from_iter(views.filter_map(|view| short_name(view.owners.first()?, &view.name)));
+    let shared_names = BTreeSet::from_iter(views.filter_map(|view| short_name(view.owners.first()?, &view.name)));
     for findings in masters {
         for view in &findings.batches {
             // If several users have a batch of this name, qualify it with the owner. A bare name would be ambiguous,
@@ -122,10 +122,10 @@ pub(super) fn add_jobs<'a>(state: &mut ClusterState, is_lab: bool, masters: impl
     }
     let mut batches: Vec<_> = batches.into_iter().collect();
     batches.retain(|(_, (age, batch))| batch.jobs.is_open() || (batch.jobs.failed > 0 && *age < RECENT));
-    batches.order_by_key(|(_, (age, _))| *age);
+    batches.sort_by_key(|(_, (age, _))| *age);
     state.batches = batches.into_iter().take(MAX_SHOWN).map(|(name, (_, batch))| (name, batch)).collect();
     let mut queues: Vec<_> = queues.into_iter().collect();
-    queues.order_by_key(|(_, queue)| Reverse(queue.jobs.waiting));
+    queues.sort_by_key(|(_, queue)| Reverse(queue.jobs.waiting));
     state.queues = queues.into_iter().take(MAX_SHOWN).collect();
 }
 

@@ -1,5 +1,6 @@
 //! Submits the jobs of a cluster, and counts the results.
 
+use std::collections::BTreeMap;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -10,7 +11,6 @@ use mutirao_client::engine::exchange::PipelinedRequests;
 use mutirao_client::engine::record::SubmissionRecord;
 use mutirao_client::engine::submitter::{EncodedJob, JobSubmitter, SubmitVerdict};
 use mutirao_client::question::each_page_of_jobs;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::ServiceMethod;
 use mutirao_wire::{Address, JobOptions, JobStatus, JobsQuery, Json, Submit};
 
@@ -63,7 +63,7 @@ pub(super) struct DemoJobTotals {
     /// Jobs that are waiting or running.
     pub(super) unfinished: u64,
     /// Number of successful jobs by worker id.
-    pub(super) by_worker: SortedMap<String, u64>,
+    pub(super) by_worker: BTreeMap<String, u64>,
 }
 
 /// Counts a master's jobs by listing them. If `ended` is true (the master has reported that all jobs have finished),
@@ -107,7 +107,7 @@ mod tests {
     use std::io::{BufRead, Write};
     use std::sync::{Arc, Mutex};
 
-    use mutirao_sorted::SortedSet;
+    use std::collections::BTreeSet;
     use mutirao_testing::scripted::peer;
 
     use super::*;
@@ -160,6 +160,6 @@ mod tests {
         });
         assert_eq!(submit_all(&address, 5, Duration::from_millis(50), false), Ok(5));
         let keys = seen.lock().unwrap();
-        assert_eq!((keys.len(), keys.iter().collect::<SortedSet<_>>().len()), (6, 5));
+        assert_eq!((keys.len(), keys.iter().collect::<BTreeSet<_>>().len()), (6, 5));
     }
 }

@@ -1,7 +1,7 @@
 //! Merges the log messages of several nodes in time order. Messages from different nodes may arrive out of order, so
 //! each is buffered briefly.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
 
 /// How long each message is buffered. Unless the machine is very busy, all earlier messages arrive within this time.
 pub(super) const WINDOW_MS: u64 = 120;
@@ -9,14 +9,14 @@ pub(super) const WINDOW_MS: u64 = 120;
 /// Holds items briefly so that they can be emitted in time order. Times are in milliseconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ReorderBuffer<T> {
-    waiting: SortedMap<(u64, usize, u64), T>,
+    waiting: BTreeMap<(u64, usize, u64), T>,
     /// The next sequence number, which keeps items with equal time and rank in arrival order.
     next_sequence: u64,
 }
 
 impl<T> Default for ReorderBuffer<T> {
     fn default() -> ReorderBuffer<T> {
-        ReorderBuffer { waiting: SortedMap::new(), next_sequence: 0 }
+        ReorderBuffer { waiting: BTreeMap::new(), next_sequence: 0 }
     }
 }
 

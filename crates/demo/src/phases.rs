@@ -1,6 +1,7 @@
 //! Detects the phases of a loan, and their timing, from the masters' logs.
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_wire::EventKind;
 use mutirao_wire::log_text::worker_of_success;
 
@@ -66,14 +67,14 @@ impl DemoPhase {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PhaseTracker {
     rule: DemoLendingRule,
-    seen: SortedMap<DemoPhase, u64>,
+    seen: BTreeMap<DemoPhase, u64>,
     /// The home master of each worker, by worker id.
-    homes: SortedMap<String, NodeIndex>,
+    homes: BTreeMap<String, NodeIndex>,
     /// Whether a worker was actually seen away from its master. A worker that was redirected but never left does not
     /// count as having returned.
     was_away: bool,
     /// The masters that have lent a worker and have not logged the end of that loan yet.
-    lenders: SortedSet<NodeIndex>,
+    lenders: BTreeSet<NodeIndex>,
 }
 
 impl PhaseTracker {

@@ -9,7 +9,6 @@ use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mutirao_cli_support::option_types::DurationArg;
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::{Address, InvalidInput};
 
 /// The maximum `--capacity` given to a master under the threshold rule. Runs with few jobs use a smaller value.
@@ -162,7 +161,7 @@ impl ClusterPlan {
             }
             plan.kills.push((kill.after, node));
         }
-        plan.kills.order_by_key(|(after, _)| *after);
+        plan.kills.sort_by_key(|(after, _)| *after);
         if let Some(base) = plan.base_port
             && (base == 0 || usize::from(base) + plan.masters - 1 > usize::from(u16::MAX))
         {
@@ -403,7 +402,7 @@ pub(super) mod tests {
     fn chosen_ports_are_distinct() {
         let mut plan = ClusterPlan::new(&ClusterOptions { masters: 9, port: None, ..options() }).unwrap();
         plan.choose_ports().unwrap();
-        let ports: mutirao_sorted::SortedSet<u16> = plan.ports.iter().copied().collect();
+        let ports: std::collections::BTreeSet<u16> = plan.ports.iter().copied().collect();
         assert!(ports.len() == 9 && ports.iter().all(|port| PORTS.contains(port)), "{ports:?}");
     }
 }

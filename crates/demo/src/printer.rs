@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn each_node_has_its_colour_and_only_where_colours_are_wanted() {
         let items: Vec<OutputItem> = (0..8).map(|node| log(node, "INFO", "x")).collect();
-        let colours: mutirao_sorted::SortedSet<String> =
+        let colours: std::collections::BTreeSet<String> =
             render(true, &items).lines().map(|line| line.split_once(' ').unwrap().0.to_owned()).collect();
         assert_eq!(colours.len(), 8);
         assert!(!render(false, &items).contains('\u{1b}'));

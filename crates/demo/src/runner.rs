@@ -9,7 +9,7 @@
 //! The benchmark in `node demo` submits the jobs twice. The first round is `LOCAL`, and measures the baseline time
 //! without borrowing.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,6 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crossbeam_channel::{Receiver, Sender, select, unbounded};
 use mutirao_cli_support::{CliResult, CommandError, exit};
-use mutirao_sorted::SortedMap;
 use mutirao_wire::WorkerState;
 use mutirao_wire::log_text::without_counts;
 use tempfile::TempDir;
@@ -193,16 +192,16 @@ struct ClusterRunner<'a> {
     presenter: &'a mut dyn Presenter,
     sender: Sender<RunnerEvent>,
     events: Receiver<RunnerEvent>,
-    children: SortedMap<NodeIndex, NodeProcess>,
-    states: SortedMap<NodeIndex, MasterState>,
+    children: BTreeMap<NodeIndex, NodeProcess>,
+    states: BTreeMap<NodeIndex, MasterState>,
     /// The last counts printed for each master, and when they were printed.
-    printed_counts: SortedMap<NodeIndex, (MasterCounts, Instant)>,
+    printed_counts: BTreeMap<NodeIndex, (MasterCounts, Instant)>,
     /// Names of the nodes by id.
-    names: SortedMap<String, String>,
+    names: BTreeMap<String, String>,
     phase_tracker: PhaseTracker,
     merge: ReorderBuffer<OutputItem>,
     /// Timestamp of the last log line of each node, for lines without one.
-    last_timestamps: SortedMap<NodeIndex, u64>,
+    last_timestamps: BTreeMap<NodeIndex, u64>,
     started_ms: u64,
     /// When the last round of jobs was submitted, as monotonic time and as milliseconds since 1970.
     submitted: Option<(Instant, u64)>,
@@ -235,13 +234,13 @@ impl<'a> ClusterRunner<'a> {
             presenter,
             sender,
             events,
-            children: SortedMap::new(),
-            states: SortedMap::new(),
-            printed_counts: SortedMap::new(),
-            names: SortedMap::new(),
+            children: BTreeMap::new(),
+            states: BTreeMap::new(),
+            printed_counts: BTreeMap::new(),
+            names: BTreeMap::new(),
             phase_tracker: PhaseTracker::new(plan.rule),
             merge: ReorderBuffer::default(),
-            last_timestamps: SortedMap::new(),
+            last_timestamps: BTreeMap::new(),
             started_ms: now_ms(),
             submitted: None,
             logged_ends: (0, 0),

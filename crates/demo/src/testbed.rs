@@ -3,6 +3,7 @@
 //!
 //! All waits poll a condition, and abort on Ctrl-C or if a node dies. Dropping the testbed kills all nodes.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -10,7 +11,6 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use mutirao_classroom::relay::Relay;
 use mutirao_client::connection::Connection;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;
 use serde_json::Value;
 
@@ -56,7 +56,7 @@ const MASTER_OPTIONS: &str = "--output text --no-udp --cpu-threshold 0 --expect 
 
 /// The demo's nodes, their relays and the captured traffic.
 pub(super) struct Testbed {
-    children: SortedMap<NodeIndex, NodeProcess>,
+    children: BTreeMap<NodeIndex, NodeProcess>,
     /// One relay per master, by index.
     relays: Vec<Relay>,
     sender: Sender<RunnerEvent>,
@@ -79,7 +79,7 @@ impl Testbed {
         let relays = relays.collect::<io::Result<_>>().map_err(failure("open a port on 127.0.0.1"))?;
         let (sender, events) = unbounded();
         let dir = ClusterDir::new(None).map_err(DemoAbort::Failed)?;
-        Ok(Testbed { children: SortedMap::new(), relays, sender, events, relayed, lines: Vec::new(), signals, dir })
+        Ok(Testbed { children: BTreeMap::new(), relays, sender, events, relayed, lines: Vec::new(), signals, dir })
     }
 
     /// Starts a node, with its earlier state if it has run before.

@@ -3,11 +3,11 @@
 //!
 //! The captions are printed after the run, because a pause for the reader would distort the measured times.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
 use mutirao_cli_support::ProgramName;
-use mutirao_sorted::SortedMap;
 
 use crate::capture::CapturedLine;
 use crate::phases::DemoPhase;
@@ -20,7 +20,7 @@ use crate::screen::{DemoAbort, PacedScreen, WIDTH, wrap};
 pub(super) struct Tour {
     screen: PacedScreen,
     /// The first log line that shows each phase, with its time and node.
-    seen: SortedMap<DemoPhase, (Duration, NodeIndex, String)>,
+    seen: BTreeMap<DemoPhase, (Duration, NodeIndex, String)>,
     /// The first answer to LOANS in which the first master has borrowed workers.
     loans: Option<CapturedLine>,
     /// The reason why the tour was aborted, if it was.
@@ -39,7 +39,7 @@ impl Tour {
             DemoLendingRule::Threshold => "They use the course's rule again: whole workers move to a saturated master.",
         };
         screen.paragraph(&format!("Two new masters, m1 and m2, have {workers} workers each. {rule}"))?;
-        Ok(Tour { screen, seen: SortedMap::new(), loans: None, aborted: None })
+        Ok(Tour { screen, seen: BTreeMap::new(), loans: None, aborted: None })
     }
 
     fn handle(&mut self, plan: &ClusterPlan, at: Duration, item: &OutputItem) -> Result<(), DemoAbort> {

@@ -1,6 +1,7 @@
 //! Evaluates the observations of `node doctor`. Every warning and problem comes with a solution. The judgements
 //! that the dashboard shares are in [`mutirao_dashboard::health`].
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use mutirao_client::ask::AskError;
@@ -12,7 +13,6 @@ use mutirao_lab::circles::{CircleView, PairState};
 use mutirao_os::PROGRAM;
 use mutirao_process::sandbox::{NAMESPACES_HINT, SandboxSupport};
 use mutirao_process::view::OFF_VARIABLE;
-use mutirao_sorted::SortedSet;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::expiry::CredentialLifetime;
 use mutirao_wire::gossip::Bits;
@@ -313,7 +313,7 @@ pub(crate) fn circle_connections(neighbours: &[NeighbourView]) -> Vec<DoctorFind
             ok(detail)
         }
     };
-    SortedSet::from_iter(neighbours.iter().filter_map(|view| view.circle.as_ref())).into_iter().map(finding).collect()
+    BTreeSet::from_iter(neighbours.iter().filter_map(|view| view.circle.as_ref())).into_iter().map(finding).collect()
 }
 
 /// Lists the first few names and the number of remaining ones. `None` if there are no names.

@@ -23,7 +23,6 @@ use mutirao_client::question::all_pages;
 use mutirao_dashboard::GpuOverview;
 use mutirao_dashboard::health::FindingLevel;
 use mutirao_os::wall_clock;
-use mutirao_sorted::SliceOrder;
 use mutirao_supervisor::machine::sandbox;
 use mutirao_supervisor::presence;
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery, DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
@@ -80,7 +79,7 @@ pub fn examine(target: &Address, sample: usize, time_limit: Duration) -> Vec<Doc
     }
     add("guests", findings::sandbox(&sandbox()));
     machine::processes_and_circles().into_iter().for_each(|finding| add("machine", finding));
-    all.order_by_key(|it| (it.node != target, it.node.clone(), it.check));
+    all.sort_by_key(|it| (it.node != target, it.node.clone(), it.check));
     // Remove duplicates, because several masters may report the same expiring credential.
     let mut expiring = HashSet::new();
     all.retain(|it| it.check != "expiry" || expiring.insert(it.detail.clone()));

@@ -3,9 +3,9 @@
 //! The event loop requests one page of workers from every other master. Masters that do not answer are listed as
 //! unreachable.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_wire::{Address, Body, MAX_QUOTE, NodeEntry, Role, ServerId, Status, WorkerState, WorkerView, quote};
 use serde_json::{Value, json};
 
@@ -102,11 +102,11 @@ impl NodeListing {
             self.entries.retain(|(key, _)| key <= last);
         } else if self.paging.after.is_empty() {
             let alive = self.entries.iter().filter(|(_, node)| node["role"] == "worker" && node["status"] == "alive");
-            workers = alive.map(|(key, _)| key).collect::<SortedSet<_>>().len() as u64;
+            workers = alive.map(|(key, _)| key).collect::<BTreeSet<_>>().len() as u64;
         }
         // A worker that is switching masters is listed by both. Sort its live entry first, so that deduplication keeps
         // it.
-        self.entries.order_by_key(|(_, node)| node["status"] != "alive");
+        self.entries.sort_by_key(|(_, node)| node["status"] != "alive");
         self.paging.respond(self.entries, self.complete_up_to.is_some(), |nodes| {
             json!({
                 "nodes": nodes,

@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 
 use mutirao_http_framing::Head;
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::{Address, Body, ErrorCode, MAX_QUOTE, json_mistake, quote};
 use serde::Deserialize;
 
@@ -163,7 +162,7 @@ impl Paging {
         render: impl FnOnce(Vec<T>) -> serde_json::Value,
     ) -> Response {
         entries.retain(|(key, _)| *key > self.after);
-        entries.order_by(|one, other| one.0.cmp(&other.0));
+        entries.sort_by(|one, other| one.0.cmp(&other.0));
         entries.dedup_by(|one, other| one.0 == other.0);
         let more = more || entries.len() > self.limit;
         entries.truncate(self.limit);

@@ -1,7 +1,8 @@
 //! Generates the OpenAPI 3.1 document from the route table, the task declarations and `openapi/notes.toml`. A new route
 //! needs an entry in that file; a new task does not. `.ci/openapi` checks the document against a running node.
 
-use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_wire::schema::{ObjectForm, TaskSchema, any_of, http_tasks};
 use mutirao_wire::{JobTask, Permission};
 use serde::Deserialize;
@@ -17,10 +18,10 @@ const TASK_PATH: &str = "/tasks/{task}";
 struct OpenApiNotes {
     about: String,
     tags: Value,
-    errors: SortedMap<String, String>,
+    errors: BTreeMap<String, String>,
     parameters: Value,
-    tasks: SortedMap<String, OperationNote>,
-    routes: SortedMap<String, OperationNote>,
+    tasks: BTreeMap<String, OperationNote>,
+    routes: BTreeMap<String, OperationNote>,
     shapes: Map<String, Value>,
 }
 
@@ -110,7 +111,7 @@ impl OpenApiBuilder<'_> {
             return;
         }
         // Put the request variants that need admin rights last, because users are most likely to try the others.
-        requests.order_by_key(|(_, needs)| *needs == Permission::Admin);
+        requests.sort_by_key(|(_, needs)| *needs == Permission::Admin);
         for (form, _) in &mut requests {
             // Leave out `OUTPUT` and `BASE64`, because job output can only be streamed over the line protocol. Also
             // leave out the fields that the route sets itself.
@@ -143,7 +144,7 @@ impl OpenApiBuilder<'_> {
             note.body = Some(self.body(task.name, &requests, note.example.take()));
         } else {
             // Leave out the task's `WAIT` flag, because the query parameter `wait` is a duration instead.
-            let mut seen = SortedSet::from(["WAIT"]);
+            let mut seen = BTreeSet::from(["WAIT"]);
             for field in requests.iter().flat_map(|(form, _)| &form.fields).filter(|field| seen.insert(field.key)) {
                 let mut schema = field.json();
                 self.describe(field.key, &mut schema);
@@ -200,7 +201,7 @@ impl OpenApiBuilder<'_> {
                 // Forbid the fields that the task's other request variants require. Otherwise an invalid request of
                 // such a variant would match this schema.
                 let others = requests.iter().flat_map(|(form, _)| &form.fields).filter(|it| it.required);
-                let keys: SortedSet<_> = others.map(|it| it.key).filter(|key| form.get(key).is_none()).collect();
+                let keys: BTreeSet<_> = others.map(|it| it.key).filter(|key| form.get(key).is_none()).collect();
                 // A `null` field normally counts as absent, but `null` is a valid `VALUE`, so that key must be missing
                 // altogether.
                 let absent = if keys.contains("VALUE") { json!(false) } else { json!({"type": "null"}) };
@@ -218,7 +219,7 @@ impl OpenApiBuilder<'_> {
         route: &HttpRoute,
         path: &str,
         note: &OperationNote,
-        needs: SortedSet<Permission>,
+        needs: BTreeSet<Permission>,
         mut parameters: Vec<Value>,
     ) -> &mut Value {
         let in_path = path.split('/').filter_map(|part| Some((part.strip_prefix('{')?.strip_suffix('}')?, "path")));

@@ -4,11 +4,11 @@
 //! register as a server, because health polls would be forwarded to its backends, and their failure would remove it
 //! from the list.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use mutirao_core::CoreView;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::Time;
 
@@ -23,7 +23,7 @@ const MAX_LISTED: usize = 256;
 
 /// The expiry time of each (proxy URL, service) pair.
 #[derive(Default)]
-pub struct ProxyRegistry(SortedMap<(String, ServiceName), Time>);
+pub struct ProxyRegistry(BTreeMap<(String, ServiceName), Time>);
 
 impl ProxyRegistry {
     /// The services of each proxy, with their numbers of healthy servers.
@@ -32,8 +32,8 @@ impl ProxyRegistry {
         servers: &ServerRegistry,
         node: CoreView<'_>,
         now: Time,
-    ) -> SortedMap<String, SortedMap<String, usize>> {
-        let mut proxies = SortedMap::<_, SortedMap<_, _>>::new();
+    ) -> BTreeMap<String, BTreeMap<String, usize>> {
+        let mut proxies = BTreeMap::<_, BTreeMap<_, _>>::new();
         for ((url, service), _) in self.0.iter().filter(|(_, until)| now < **until) {
             proxies
                 .entry(url.clone())

@@ -4,12 +4,12 @@
 //! [`ServerRegistry::on_polled`]. Only an admin may register a machine other than their own, so nobody else can make
 //! this node connect to a third machine or send clients there.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use mutirao_auth::TokenRole;
 use mutirao_core::CoreView;
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::MEMBERS_GROUP;
 use mutirao_wire::gossip::WebServer;
 use mutirao_wire::time::Time;
@@ -68,7 +68,7 @@ impl RegisteredServer {
 
 /// The registered servers.
 #[derive(Default)]
-pub struct ServerRegistry(SortedMap<Address, RegisteredServer>);
+pub struct ServerRegistry(BTreeMap<Address, RegisteredServer>);
 
 impl ServerRegistry {
     /// Completes a registration. `socket` is the resolved address, or the error response to send.
@@ -125,7 +125,7 @@ impl ServerRegistry {
     pub(super) fn count(&self, node: CoreView<'_>, service: &ServiceName, now: Time) -> usize {
         let servers =
             self.healthy(now).chain(remote_endpoints(node)).filter(|server| server.service.as_ref() == Some(service));
-        servers.map(|server| server.url).collect::<SortedSet<_>>().len()
+        servers.map(|server| server.url).collect::<BTreeSet<_>>().len()
     }
 
     /// The healthy servers registered for a service, to announce to other masters.

@@ -3,10 +3,10 @@
 //! Only the path selects the task. The body is a single JSON object of fields, so protocol lines in a body are never
 //! executed.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_auth::forbidden;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::time::parse_duration;
 use mutirao_wire::{
     Auth, Body, ErrorCode, Json, MAX_QUOTE, Message, Permission, ServerId, Undecoded, decode, http_task, is_text_field,
@@ -34,7 +34,7 @@ pub(super) fn any(context: &mut RequestContext<'_>) -> HandlerResult {
     let unknown = || format!("there is no task `{}` here; /docs lists them", quote(&name, MAX_QUOTE));
     let task = http_task(&name).ok_or_else(|| Response::error(ErrorCode::UnknownTask, unknown()))?;
     // Report a missing token before any errors in the fields.
-    let is_public = read(task, SortedMap::new()).is_ok_and(|bare| bare.permission() == Permission::Public);
+    let is_public = read(task, BTreeMap::new()).is_ok_and(|bare| bare.permission() == Permission::Public);
     if !is_public && context.caller.rights.user().is_none() {
         tokens::authorize(context.caller, context.head, None)?;
     }
@@ -72,7 +72,7 @@ pub(super) fn watch(context: &mut RequestContext<'_>) -> HandlerResult {
 /// Whether every request of this task changes state. All other tasks, except `READ` and `BATCH`, are valid read-only
 /// queries when sent without fields.
 pub(super) fn is_never_safe(name: &str) -> bool {
-    http_task(name).is_some_and(|task| !matches!(task, "READ" | "BATCH") && read(task, SortedMap::new()).is_err())
+    http_task(name).is_some_and(|task| !matches!(task, "READ" | "BATCH") && read(task, BTreeMap::new()).is_err())
 }
 
 fn is_safe(context: &RequestContext<'_>) -> bool {
@@ -142,9 +142,9 @@ fn choose_destination(context: &RequestContext<'_>, task: &str, request: Body) -
 }
 
 /// Merges the fields of the body and the query, with upper-cased keys. The query takes precedence.
-fn fields(context: &RequestContext<'_>, task: &str) -> Result<SortedMap<String, Json>, Response> {
-    let mut fields = SortedMap::new();
-    for (key, value) in context.object::<SortedMap<String, &RawValue>>()? {
+fn fields(context: &RequestContext<'_>, task: &str) -> Result<BTreeMap<String, Json>, Response> {
+    let mut fields = BTreeMap::new();
+    for (key, value) in context.object::<BTreeMap<String, &RawValue>>()? {
         if fields.insert(key.to_ascii_uppercase(), Json::trusted(value.get())).is_some() {
             let detail = format!("`{}` appears twice in the body", quote(&key, MAX_QUOTE));
             return Err(Response::error(ErrorCode::BadJson, detail));
@@ -161,7 +161,7 @@ fn fields(context: &RequestContext<'_>, task: &str) -> Result<SortedMap<String, 
 }
 
 /// Reads the fields as the line protocol does, so that both have the same rules and errors.
-fn read(task: &str, mut fields: SortedMap<String, Json>) -> Result<Body, Response> {
+fn read(task: &str, mut fields: BTreeMap<String, Json>) -> Result<Body, Response> {
     let name = Json::string(task);
     if let Some(other) = fields.remove("TASK").filter(|other| !other.as_str().eq_ignore_ascii_case(name.as_str())) {
         return Err(invalid("TASK", other.as_str(), &format!("{name}, as in the path")));

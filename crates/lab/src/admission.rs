@@ -4,10 +4,10 @@
 //! Requests are idempotent: a key that is already known does not consume an invitation. The handler runs outside the
 //! event loop and blocks on the disk. A refusal has the code `UNAUTHORIZED` and changes nothing.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_auth::{Secret, TokenRequest, TokenRole, fingerprint, unauthorized};
-use mutirao_sorted::SortedMap;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::{ErrorAnswer, ErrorCode};
 use rustls::pki_types::CertificateDer;
@@ -93,7 +93,7 @@ pub struct AdmissionAnswer {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slurm: Option<Value>,
     /// The contents of the credential files, keyed by file name.
-    pub files: SortedMap<String, String>,
+    pub files: BTreeMap<String, String>,
     /// Whether the requesting machine is a clone. `None` if the request has no machine id.
     #[serde(rename = "standing")]
     pub clone_status: Option<CloneStatus>,
@@ -207,7 +207,7 @@ fn admit(
         return Ok(Err(CredentialError::Revoked));
     }
     let is_master = member.role == MemberRole::Master;
-    let mut files = if is_master { SortedMap::new() } else { issue_tokens(home, &id, &member, now)? };
+    let mut files = if is_master { BTreeMap::new() } else { issue_tokens(home, &id, &member, now)? };
     for name in if is_master { &["ca.pem", "ca.key", "secret"][..] } else { &["ca.pem"] } {
         files.insert((*name).to_owned(), home.read(name)?);
     }
@@ -267,7 +267,7 @@ pub(crate) fn issue_tokens(
     id: &str,
     member: &RosterMember,
     now: u64,
-) -> LabResult<SortedMap<String, String>> {
+) -> LabResult<BTreeMap<String, String>> {
     let secret = Secret::read(home.path("secret"))?;
     let claims = |role, methods: &[&str]| {
         let subject = Some(member.machine_user.as_ref().unwrap_or(&member.name).clone());

@@ -4,11 +4,11 @@
 //! a moved disk also changes that id, so a machine only counts as a clone if requests with the previous id keep
 //! arriving too.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::sync::{LazyLock, Mutex, PoisonError};
 
 use mutirao_auth::fingerprint;
-use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 
 use crate::LabResult;
@@ -71,7 +71,7 @@ struct CloneDetector {
     original: String,
     /// The time of the original's last request, in seconds since 1970.
     last_seen: u64,
-    newcomers: SortedMap<String, CloneStatus>,
+    newcomers: BTreeMap<String, CloneStatus>,
 }
 
 impl CloneDetector {
@@ -93,7 +93,7 @@ impl CloneDetector {
 
 /// Records a request from the member `id`, and returns the machine's clone status. The records are lost on restart.
 pub(crate) fn record_request(id: &str, machine_id: &str, now: u64) -> CloneStatus {
-    static MEMBERS: Mutex<SortedMap<String, CloneDetector>> = Mutex::new(SortedMap::new());
+    static MEMBERS: Mutex<BTreeMap<String, CloneDetector>> = Mutex::new(BTreeMap::new());
     let mut members = MEMBERS.lock().unwrap_or_else(PoisonError::into_inner);
     members.entry(id.to_owned()).or_default().record_request(&fingerprint(machine_id.as_bytes()), now)
 }

@@ -3,7 +3,8 @@
 //! Members poll every few seconds, so the master keeps the contacts in memory and only persists them periodically.
 //! After a crash, a timestamp may be up to a minute stale. Timestamps are Unix seconds on the master's clock.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_wire::quote;
 use serde::{Deserialize, Serialize};
 
@@ -63,7 +64,7 @@ pub struct MemberContact {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Contacts {
     /// The last contact with each member, by id.
-    pub members: SortedMap<String, MemberContact>,
+    pub members: BTreeMap<String, MemberContact>,
 }
 
 impl LabFile for Contacts {

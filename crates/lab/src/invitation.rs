@@ -3,6 +3,7 @@
 //! An invitation is only accepted by the master that issued it, so its uses are counted exactly. That master stores
 //! only a hash of the secret. Error messages never include the code.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
@@ -10,7 +11,6 @@ use std::time::Duration;
 
 use data_encoding::{BASE32_NOPAD, HEXLOWER};
 use mutirao_auth::fingerprint;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::{Address, InvalidInput, Iso8601};
 use serde::{Deserialize, Serialize};
 
@@ -144,7 +144,7 @@ impl IssuedInvitation {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct IssuedInvitations {
     /// The invitations, keyed by the hash of their secret.
-    pub invitations: SortedMap<String, IssuedInvitation>,
+    pub invitations: BTreeMap<String, IssuedInvitation>,
 }
 
 impl LabFile for IssuedInvitations {

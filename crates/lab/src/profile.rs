@@ -3,13 +3,13 @@
 //! Requests are only sent to a server whose certificate was issued by the CA with the profile's fingerprint. A master
 //! has several addresses, any of which may be unreachable, so they are tried concurrently.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufReader, Write};
 use std::net::ToSocketAddrs;
 use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::unbounded;
-use mutirao_sorted::SortedMap;
 use mutirao_transport::blocking::BlockingStream;
 use mutirao_transport::blocking::http::{ResponseInfo, request};
 use mutirao_transport::tls::{ANY_MASTER, TrustStore, client_config};
@@ -41,7 +41,7 @@ const MAX_FALLBACK_ROUTES: usize = 16;
 const MAX_ANSWER_BYTES: usize = 8 << 20;
 
 /// The addresses of each master, keyed by master id.
-pub type MasterAddresses = SortedMap<String, Vec<String>>;
+pub type MasterAddresses = BTreeMap<String, Vec<String>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct MemberProfile {
@@ -52,7 +52,7 @@ pub struct MemberProfile {
     /// The addresses that the masters advertise.
     pub masters: MasterAddresses,
     /// The address at which each master was last reached from here.
-    pub routes: SortedMap<String, String>,
+    pub routes: BTreeMap<String, String>,
     /// The addresses at which each master was reached earlier, most recent first. They are kept because masters do not
     /// advertise tunnels or forwarded ports.
     #[serde(rename = "spare", default)]

@@ -3,7 +3,8 @@
 //! Rosters can be merged in any order, so joining and revoking do not need a quorum. A member's id is the hash of its
 //! public key, and is also the id of every token issued to it.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_wire::InvalidInput;
 use serde::{Deserialize, Serialize};
 
@@ -77,9 +78,9 @@ pub struct LabRoster {
     /// The lab's name, taken from its first master.
     pub name: String,
     /// The members, by id.
-    pub members: SortedMap<String, RosterMember>,
+    pub members: BTreeMap<String, RosterMember>,
     /// The labs that invited this one, by CA fingerprint.
-    pub inviters: SortedMap<String, Inviter>,
+    pub inviters: BTreeMap<String, Inviter>,
     /// The number of secret rotations, and a random string that breaks ties between concurrent rotations.
     pub generation: (u64, String),
 }

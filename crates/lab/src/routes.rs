@@ -3,10 +3,10 @@
 //!
 //! A *route* is the address at which this machine reaches a master. Routes are stored in the member's *profile*.
 
+use std::collections::BTreeMap;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;
 
 use crate::admission::AdmissionRequest;
@@ -84,9 +84,9 @@ type MasterId = (String, String);
 #[derive(Clone, Default)]
 pub struct MasterAliases {
     /// The route on which each master was first reached.
-    first: SortedMap<MasterId, String>,
+    first: BTreeMap<MasterId, String>,
     /// The master that announces, or last announced, each address.
-    announced: SortedMap<String, MasterId>,
+    announced: BTreeMap<String, MasterId>,
 }
 
 impl MasterAliases {
@@ -105,7 +105,7 @@ impl MasterAliases {
     /// Builds the table for [`mutirao_transport::routes::set`] from the current profiles. An address that is currently
     /// a master's route is never redirected.
     pub fn update(&mut self, profiles: &[MemberProfile]) -> Vec<(Address, Address)> {
-        let mut current = SortedMap::new();
+        let mut current = BTreeMap::new();
         for profile in profiles {
             current.extend(profile.routes.iter().map(|(id, route)| ((profile.fingerprint.clone(), id.clone()), route)));
         }

@@ -3,11 +3,11 @@
 //!
 //! The states retained by the broker also record which workers were announced before this start.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use mutirao_auth::forbidden;
 use mutirao_core::CoreView;
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::Identity;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -69,14 +69,14 @@ pub(super) struct MasterSnapshot {
     /// All known masters, starting with this one.
     masters: Vec<NodeEntry>,
     /// The master's own workers. Borrowed ones are announced by their lenders.
-    workers: SortedMap<ServerId, WorkerView>,
-    lent: SortedSet<ServerId>,
-    drained: SortedSet<ServerId>,
+    workers: BTreeMap<ServerId, WorkerView>,
+    lent: BTreeSet<ServerId>,
+    drained: BTreeSet<ServerId>,
 }
 
 impl MasterSnapshot {
     pub(super) fn capture(node: CoreView<'_>, now: Time) -> MasterSnapshot {
-        let mut workers = SortedMap::new();
+        let mut workers = BTreeMap::new();
         let mut after = None;
         while workers.len() < MAX_WORKERS {
             let (page, more) = node.workers_after(after.as_ref(), now);
@@ -109,7 +109,7 @@ pub(super) struct HomeAssistantDevices {
     switches: bool,
     forget_after: Duration,
     started_at: Instant,
-    workers: SortedMap<ServerId, WorkerDevice>,
+    workers: BTreeMap<ServerId, WorkerDevice>,
     machine_load: Option<(Instant, LoadReport)>,
 }
 
@@ -122,7 +122,7 @@ impl HomeAssistantDevices {
             switches: options.switches,
             forget_after: options.forget,
             started_at: Instant::now(),
-            workers: SortedMap::new(),
+            workers: BTreeMap::new(),
             machine_load: None,
         }
     }

@@ -7,12 +7,11 @@
 //! cannot reach other clients' jobs. All jobs go to one queue, where a restarted master finds those whose results it
 //! has yet to publish.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::time::{Duration, Instant};
 
 use mutirao_auth::{Rights, forbidden};
 use mutirao_runtime::in_process::InProcessLink;
-use mutirao_sorted::SortedMap;
 use mutirao_wire as wire;
 use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, MAX_ID_BYTES, MAX_LINE_BYTES, MAX_WAIT, QueueName,
@@ -79,11 +78,11 @@ pub(super) struct MqttJobs {
     waiting: VecDeque<QueuedMessage>,
     waiting_bytes: usize,
     /// The pending submissions, by sequence number. They are acknowledged in this order, as MQTT requires.
-    submitting: SortedMap<u64, PendingSubmit>,
+    submitting: BTreeMap<u64, PendingSubmit>,
     sequence: u64,
     /// For each refused submission, the outbox position of its error message. The error must be sent before the
     /// acknowledgement, or a crash would lose the job silently.
-    refusals: SortedMap<u64, usize>,
+    refusals: BTreeMap<u64, usize>,
     /// The sequence numbers of submissions to retry because the node's queue was full.
     to_retry: VecDeque<u64>,
     /// Whether the connection uses MQTT 5. Only then may jobs wait for queue space: with 3.1.1, the broker would soon
@@ -93,11 +92,11 @@ pub(super) struct MqttJobs {
     /// Whether the warning about refused jobs has been logged.
     is_refusing: bool,
     /// The publisher's key for each unfinished job.
-    open: SortedMap<JobId, String>,
+    open: BTreeMap<JobId, String>,
     /// The unfinished jobs that have no RESULT request pending at the node.
     unwatched: Vec<JobId>,
     /// The last message with each packet id: its arrival number, its checksum and its generated key.
-    recent: SortedMap<u16, (u64, u32, Uuid)>,
+    recent: BTreeMap<u16, (u64, u32, Uuid)>,
     arrivals: u64,
     /// Messages are numbered in order of arrival. The broker has read the acknowledgements of those up to `confirmed`.
     /// Its next ping response will prove the same for those up to `confirming`.
@@ -379,7 +378,7 @@ fn decode(payload: &[u8], key: &mut Option<String>) -> Result<(Submit, JobOption
             format!("a job may have at most {MAX_LINE_BYTES} bytes"),
         ));
     }
-    let mut fields: SortedMap<String, Box<RawValue>> = serde_json::from_slice(payload).map_err(|error| {
+    let mut fields: BTreeMap<String, Box<RawValue>> = serde_json::from_slice(payload).map_err(|error| {
         let expected = r#"expected a JSON object such as {"SERVICE":"system.echo","PARAMS":5}"#;
         let detail = if error.is_data() { expected.to_owned() } else { format!("{error}; {expected}") };
         ErrorAnswer::new("", if error.is_data() { ErrorCode::NotAnObject } else { ErrorCode::BadJson }, detail)

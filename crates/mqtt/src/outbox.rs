@@ -5,10 +5,9 @@
 //! distinguish the last case from an outage, unconfirmed messages become *suspects* and are resent one at a time.
 //! Refused messages wait in [`RefusedMessages`].
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire as wire;
 use mutirao_wire::time::Backoff;
 use mutirao_wire::{Body, ErrorAnswer, Message};
@@ -73,9 +72,9 @@ pub(super) struct MqttOutbox {
     /// How many messages were queued so far.
     pub(super) total_queued: usize,
     /// The payloads that the broker should retain, by topic.
-    retained: SortedMap<String, String>,
+    retained: BTreeMap<String, String>,
     /// The retained topics with changes that have not been sent yet.
-    changed: SortedSet<String>,
+    changed: BTreeSet<String>,
     /// Resent messages and probes, which are sent before all others.
     urgent: VecDeque<Publication>,
     queued: VecDeque<Publication>,
@@ -88,10 +87,10 @@ pub(super) struct MqttOutbox {
     late_confirmations: u32,
     last_packet: u16,
     /// The topics that [`MqttOutbox::subscribe`] has subscribed to on this connection.
-    subscribed_topics: SortedSet<String>,
+    subscribed_topics: BTreeSet<String>,
     /// The refused messages, grouped by `topic_kind`, which treats topics that differ only in a worker id as one. There
     /// are about ten groups.
-    refused: SortedMap<String, RefusedMessages>,
+    refused: BTreeMap<String, RefusedMessages>,
     is_dropping: bool,
 }
 

@@ -15,10 +15,10 @@ mod rows;
 mod suppression;
 mod views;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::masters::ExpectedMaster;
 use mutirao_state_machine::rng::Rng;
@@ -83,10 +83,10 @@ pub struct Registry {
     interval: Duration,
     timeout: Duration,
     forget: Duration,
-    peers: SortedMap<PeerRowId, RegistryPeer>,
+    peers: BTreeMap<PeerRowId, RegistryPeer>,
     /// When each row is due. Contains each row once, at its `due_at` time.
-    deadlines: SortedSet<(Time, PeerRowId)>,
-    by_link: SortedMap<LinkId, PeerRowId>,
+    deadlines: BTreeSet<(Time, PeerRowId)>,
+    by_link: BTreeMap<LinkId, PeerRowId>,
     /// The row from which [`Registry::send_keepalive`] continues.
     keepalive_cursor: Option<PeerRowId>,
     next_keepalive: Time,
@@ -114,9 +114,9 @@ impl Registry {
             interval: config.interval,
             timeout: config.timeout,
             forget: config.forget,
-            peers: SortedMap::new(),
-            deadlines: SortedSet::new(),
-            by_link: SortedMap::new(),
+            peers: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
+            by_link: BTreeMap::new(),
             keepalive_cursor: None,
             next_keepalive: now,
             next_key: 0,
@@ -129,7 +129,7 @@ impl Registry {
             has_probes: false,
             heard_itself_at: None,
         };
-        let unique: SortedSet<&Address> = config.peers.iter().collect();
+        let unique: BTreeSet<&Address> = config.peers.iter().collect();
         for address in unique {
             let key = registry.insert(address.clone(), Learnt::Configured, now);
             registry.with_row(key, |peer, _| peer.is_named = true);

@@ -10,7 +10,6 @@ use std::time::Instant;
 use crossbeam_channel::Receiver;
 use mutirao_client::connection::resolve;
 use mutirao_http_framing::health::{DEFAULT_HEALTH_PATH, is_healthy};
-use mutirao_sorted::SliceOrder;
 use mutirao_transport::blocking::{BlockingStream, http, is_timeout};
 use mutirao_wire::Address;
 use serde_json::Value;
@@ -100,7 +99,7 @@ fn select_address(
     checks: &HealthChecks,
 ) -> io::Result<Option<TcpStream>> {
     let current = backend.address();
-    found.order_by_key(|it| (Some(*it) != current, it.is_ipv6()));
+    found.sort_by_key(|it| (Some(*it) != current, it.is_ipv6()));
     let mut failure = io::Error::other("the host name cannot be resolved");
     for socket in found.iter().filter(|_| checks.path.is_some() || found.len() > 1) {
         match TcpStream::connect_timeout(socket, checks.timeout) {

@@ -6,13 +6,13 @@
 //!
 //! The *registry* is a node that the proxy asks for the servers of a service.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::{Address, ServiceName};
 use serde_json::Value;
 
@@ -50,7 +50,7 @@ pub fn instances(
     known: &[ServiceInstance],
     proxy: Option<&str>,
 ) -> Result<Vec<ServiceInstance>, AskError> {
-    let mut found = SortedMap::new();
+    let mut found = BTreeMap::new();
     let mut after = String::new();
     for _ in 0..MAX_BACKENDS / PAGE_SIZE {
         let mut query = form_urlencoded::Serializer::new(String::new());
@@ -139,7 +139,7 @@ impl ServiceListing {
 struct RegistryFollower {
     shared: Arc<ProxyState>,
     address: Address,
-    listings: Mutex<SortedMap<ServiceName, ServiceListing>>,
+    listings: Mutex<BTreeMap<ServiceName, ServiceListing>>,
 }
 
 /// Starts the threads that poll one registry node until the process exits. Fails if they cannot be spawned.
@@ -154,7 +154,7 @@ pub fn follow(shared: Arc<ProxyState>, node: Connection, proxy: String) -> io::R
 impl RegistryFollower {
     fn follow_node(&self, mut node: Connection, proxy: &str) {
         // When each service was last looked up, and whether that has failed.
-        let mut lookups = SortedMap::<ServiceName, (Instant, bool)>::new();
+        let mut lookups = BTreeMap::<ServiceName, (Instant, bool)>::new();
         loop {
             let services = self.shared.services();
             lookups.retain(|service, _| services.contains(service));

@@ -2,11 +2,11 @@
 //! registry, and the operator's changes. A backend that stays in it keeps its counters and health. A change that fails
 //! has no effect.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_transport::Certificates;
 use mutirao_wire::{Address, ServiceName};
 
@@ -55,12 +55,12 @@ pub enum ChangeError {
 struct TableSources {
     config: ProxyConfig,
     /// The discovered backends, by service and registry node.
-    discovered: SortedMap<ServiceName, SortedMap<Address, Vec<BackendTarget>>>,
+    discovered: BTreeMap<ServiceName, BTreeMap<Address, Vec<BackendTarget>>>,
     /// The backends that the operator has added, by route and URL.
-    added: SortedMap<(String, String), BackendTarget>,
+    added: BTreeMap<(String, String), BackendTarget>,
     /// The route and URL of each backend that the operator has removed. An entry is kept as long as the configuration
     /// or service discovery still lists that backend.
-    removed: SortedSet<(String, String)>,
+    removed: BTreeSet<(String, String)>,
     /// The CAs for backends. The system's CAs are loaded lazily, for the first `https://` backend.
     tls: Option<Certificates>,
 }
@@ -158,7 +158,7 @@ impl ProxyState {
     }
 
     /// The services from which routes discover their backends.
-    pub(super) fn services(&self) -> SortedSet<ServiceName> {
+    pub(super) fn services(&self) -> BTreeSet<ServiceName> {
         lock(&self.sources).config.routes.iter().filter_map(|route| route.service.clone()).collect()
     }
 
@@ -237,7 +237,7 @@ impl TableSources {
 
     /// A route's backends from all sources, without duplicates.
     fn targets(&mut self, route: &RouteConfig) -> Vec<BackendTarget> {
-        let lists = route.service.iter().filter_map(|it| self.discovered.get(it)).flat_map(SortedMap::values);
+        let lists = route.service.iter().filter_map(|it| self.discovered.get(it)).flat_map(BTreeMap::values);
         let listed = route.backends.iter().chain(lists.flatten());
         self.removed.retain(|(name, url)| *name != route.name || listed.clone().any(|it| it.url == *url));
         let added = self.added.iter().filter(|((name, _), _)| *name == route.name).map(|(_, target)| target);

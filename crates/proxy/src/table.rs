@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::SliceOrder;
 use percent_encoding::percent_decode_str;
 
 use super::balance::Balancer;
@@ -66,7 +65,7 @@ impl RoutingTable {
         backends: Vec<Arc<Backend>>,
     ) -> RoutingTable {
         // An exact host name sorts first, because it is longer than the suffix of any wildcard that matches it.
-        routes.order_by_key(|it| Reverse((it.host.trim_start_matches('*').len(), it.path.len())));
+        routes.sort_by_key(|it| Reverse((it.host.trim_start_matches('*').len(), it.path.len())));
         RoutingTable { forwarding, routes, backends }
     }
 

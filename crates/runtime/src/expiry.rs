@@ -1,11 +1,10 @@
 //! Exports the expiry times of tokens and certificates as metrics.
 
-use std::cmp::Reverse;
 use std::collections::HashSet;
+use std::cmp::Reverse;
 
 use mutirao_conventions::expiry::{ExpiryUrgency, urgency};
 use mutirao_os::wall_clock;
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::expiry::CredentialLifetime;
 
 use crate::metrics::page::MetricValue::Gauge;
@@ -33,7 +32,7 @@ pub fn metrics(lifetimes: &[CredentialLifetime]) -> String {
 pub fn most_urgent_of_each(mut all: Vec<CredentialLifetime>) -> Vec<CredentialLifetime> {
     let now = wall_clock().as_secs();
     let mut seen = HashSet::new();
-    all.order_by_key(|it| (Reverse(urgency(it, now)), it.expires));
+    all.sort_by_key(|it| (Reverse(urgency(it, now)), it.expires));
     all.retain(|it| seen.insert((it.holder.clone(), it.kind)));
     all
 }

@@ -22,12 +22,12 @@ mod gossip;
 mod gpus;
 pub mod page;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_core::{CoreView, Statistics};
 use mutirao_queue::ServiceCounts;
 use mutirao_service::CacheCounts;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     ElectAnswer, ErrorCode, ErrorCounts, Event, EventKind, GroupRole, JobStatus, LedgerAnswer, Role, Session, Status,
@@ -192,8 +192,8 @@ impl Metrics {
     }
 
     fn add_http(&self, page: &mut MetricsPage) {
-        let mut counts = SortedMap::new();
-        let mut took = SortedMap::<_, Box<Histogram>>::new();
+        let mut counts = BTreeMap::new();
+        let mut took = BTreeMap::<_, Box<Histogram>>::new();
         for route in self.routes.iter().filter(|route| !route.statuses.is_empty()) {
             took.entry(route.path).or_default().merge(&route.latency);
             for (status, count) in &route.statuses {

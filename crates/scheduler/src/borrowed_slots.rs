@@ -1,10 +1,11 @@
 //! Places jobs on the slots that other masters offer, and tells the slot-lending state machine which jobs are still
 //! waiting. This happens after `dispatch`, so a master's own workers come first.
 
+use std::collections::BTreeMap;
+
 use mutirao_farm::farm::Farm;
 use mutirao_loans::slots::{ReadyQueueInfo, SlotLoans, SlotOffer, WaitingJobs};
 use mutirao_queue::queue::{Job, JobClassId, Queue};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::slots::QualifiedMethod;
 use mutirao_wire::time::Time;
@@ -51,7 +52,7 @@ impl Matcher<'_> {
     fn wanting_slots(
         &self,
         slots: &SlotLoans,
-        mut wrong_python: SortedMap<JobClassId, Vec<ServerId>>,
+        mut wrong_python: BTreeMap<JobClassId, Vec<ServerId>>,
         now: Time,
     ) -> Vec<WaitingJobs> {
         let mut waiting = Vec::new();

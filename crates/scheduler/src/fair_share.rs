@@ -8,8 +8,9 @@
 //! All of a user's ordinary queues have a combined weight of 1. A queue's higher weight is divided among the users who
 //! have jobs waiting in it. Jobs without an owner, and all jobs outside a lab, belong to the user with the empty name.
 
+use std::collections::BTreeMap;
+
 use mutirao_queue::queue::{JobClassId, Queue, SchedulingKey};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::slots::UserShare;
 use mutirao_wire::{DEFAULT_PRIORITY, QueueName};
@@ -21,7 +22,7 @@ const UNIT: u64 = 720_720;
 /// The stride-scheduling *pass* of each user or queue: the virtual time of its next turn.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct StridePasses {
-    next: SortedMap<String, u64>,
+    next: BTreeMap<String, u64>,
     /// The virtual time of the most recent start. A user or queue that was idle resumes from here, so that it gains no
     /// credit by being idle.
     floor: u64,
@@ -50,7 +51,7 @@ fn name_of(queue: Option<&QueueName>) -> &str {
 pub(crate) struct FairShare {
     users: StridePasses,
     /// The stride-scheduling state of each user's queues.
-    queues: SortedMap<String, StridePasses>,
+    queues: BTreeMap<String, StridePasses>,
 }
 
 /// The job that fair-share scheduling has selected, and its worker.
@@ -189,7 +190,7 @@ impl FairShare {
         let ready = ready.map(|(urgency, (job, worker))| (share_key(jobs, job), urgency, (job, worker)));
         let mut heads = Vec::from_iter(ready.filter(|(.., (job, _))| jobs.shares().may_start(*job)));
         if heads.len() > 1 && jobs.shares().has_batch_limits() {
-            let mut highest = SortedMap::new();
+            let mut highest = BTreeMap::new();
             for (owner, rank) in heads.iter().filter_map(|(.., (job, _))| rank_of(jobs, *job)) {
                 let known = highest.entry(owner).or_insert(rank);
                 *known = rank.max(*known);

@@ -11,7 +11,6 @@
 
 use mutirao_farm::farm::{FarmWorker, WorkerKey};
 use mutirao_queue::queue::{Job, Queue, UndecidedFailure};
-use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::free_gpus::GpuSet;
 use mutirao_state_machine::free_resources::FreeResources;
@@ -156,7 +155,7 @@ impl Matcher<'_> {
             free: share.map_or(0, |_| free.gpus.memory(unit)),
         };
         let mut ranked = Vec::from_iter(free.gpus.fitting(needs).map(|gpu| (rank(gpu), gpu.0)));
-        ranked.order();
+        ranked.sort();
         ranked.truncate(needs.gpu_count() as usize);
         ranked
     }

@@ -7,12 +7,11 @@
 //! The scheduler cannot read file listings, so it asks the event loop for the inputs of upcoming jobs, once some
 //! worker has cached a large file. All state here is a bounded in-memory hint; a wrong hint only costs a transfer.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mutirao_farm::farm::WorkerKey;
 use mutirao_queue::queue::{Job, Queue};
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::batch::digest;
 use mutirao_wire::files::is_optional;
@@ -69,11 +68,11 @@ pub(crate) struct LocalityChoice<W> {
 /// Which workers have cached which inputs, and which inputs the next jobs have.
 #[derive(Clone, Debug, Default)]
 pub struct Locality {
-    holders: SortedMap<u64, SortedSet<ServerId>>,
+    holders: BTreeMap<u64, BTreeSet<ServerId>>,
     /// The entries of `holders` in insertion order, for eviction.
     cached: VecDeque<(u64, ServerId)>,
     /// The input lookups, keyed by [`inputs_key`].
-    lookups: SortedMap<u64, InputLookup>,
+    lookups: BTreeMap<u64, InputLookup>,
     pending_lookups: VecDeque<(u64, JobId)>,
     is_lookup_pending: bool,
     last_lookup_at: Time,

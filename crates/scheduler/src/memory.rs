@@ -7,9 +7,10 @@
 //! Estimates change while jobs run, so they are looked up each time rather than allocated. Unlike a declared need, an
 //! estimate never rules a worker out: a single job may always run.
 
+use std::collections::BTreeMap;
+
 use mutirao_farm::farm::FarmWorker;
 use mutirao_queue::queue::{Job, JobClassId, OomRetry, Queue};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::ServerId;
 use mutirao_wire::cause::Cause;
@@ -42,7 +43,7 @@ pub(crate) struct ResourceFootprint {
     killed_peak: u64,
     /// For each worker with an OOM kill, the estimated total memory that the workload's jobs were using there at the
     /// time. Placement treats it as an upper limit.
-    ceilings: SortedMap<ServerId, u64>,
+    ceilings: BTreeMap<ServerId, u64>,
     results_at_last_kill: u64,
     /// How many slots the jobs should request, if they currently request far too few.
     pub(crate) suggested_slots: Option<u32>,

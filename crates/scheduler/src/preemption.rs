@@ -16,12 +16,12 @@
 //! between masters. On another master's worker, whose free resources are unknown here, a preemption that may not help
 //! is tried once, and only if that master could run the waiting job. A job that fits nowhere must stop nothing.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_farm::farm::{Farm, FarmWorker, WorkerKey};
 use mutirao_loans::slots::SlotLoans;
 use mutirao_queue::queue::{Job, JobClassId, Queue};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::gpus::GPU;
 use mutirao_wire::slots::{SlotRequest, UserShare};
@@ -86,7 +86,7 @@ struct ClaimRecord {
 pub(crate) struct Preemption {
     /// When to search again. `None` means as soon as a job is waiting.
     pub(crate) next_search: Option<Time>,
-    claims: SortedMap<ClaimKey, ClaimRecord>,
+    claims: BTreeMap<ClaimKey, ClaimRecord>,
 }
 
 /// A waiting job's claim to the capacity of preemptible jobs.
@@ -132,7 +132,7 @@ struct Victim<'a> {
 struct Arbiter<'a> {
     matcher: Matcher<'a>,
     /// Each user's slots and GPUs.
-    usage: SortedMap<&'a str, [u64; 2]>,
+    usage: BTreeMap<&'a str, [u64; 2]>,
     /// The memory of the largest GPU. A job that shares a GPU counts as its fraction of this.
     gpu_bytes: u64,
     now: Time,
@@ -177,7 +177,7 @@ pub(crate) fn fit_in_place_of(taken: &Needs, wanted: &Needs) -> Fit {
 impl<'a> Arbiter<'a> {
     fn new(matcher: Matcher<'a>, now: Time) -> Arbiter<'a> {
         let gpu_bytes = matcher.farm.workers().flat_map(FarmWorker::gpus).filter_map(|gpu| gpu.memory).max();
-        let mut arbiter = Arbiter { matcher, usage: SortedMap::new(), gpu_bytes: gpu_bytes.unwrap_or(1).max(1), now };
+        let mut arbiter = Arbiter { matcher, usage: BTreeMap::new(), gpu_bytes: gpu_bytes.unwrap_or(1).max(1), now };
         let classes = matcher.queue.classes();
         for (_, job) in matcher.queue.running_jobs() {
             let is_guest = job.running().is_some_and(|(_, worker)| matcher.farm.get(worker).is_none());
@@ -326,7 +326,7 @@ impl<'a> Arbiter<'a> {
 
     /// The cheapest jobs on one of this master's workers whose preemption lets the claimant start there.
     fn plan<'v>(&self, claim: &Claim<'_>, victims: &'v [Victim<'a>]) -> Option<(WorkerKey, Vec<&'v Victim<'a>>)> {
-        let mut by_worker: SortedMap<&ServerId, Vec<&Victim<'_>>> = SortedMap::new();
+        let mut by_worker: BTreeMap<&ServerId, Vec<&Victim<'_>>> = BTreeMap::new();
         for victim in victims.iter().filter(|victim| self.justifies(claim, &[victim])) {
             by_worker.entry(victim.worker).or_default().push(victim);
         }

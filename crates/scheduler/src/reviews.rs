@@ -2,11 +2,11 @@
 //! again, and decides whether the job or the worker caused the failures that `attribution` has left undecided. This
 //! module also reports which workers are failing.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mutirao_farm::farm::Farm;
 use mutirao_queue::queue::{Job, JobClassId, Queue, UndecidedFailure, WorkloadId};
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Attempt, FailingWorker, ServerId};
@@ -23,7 +23,7 @@ pub(crate) const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct ReviewSchedule {
     /// The workloads to review.
-    workloads: SortedSet<WorkloadId>,
+    workloads: BTreeSet<WorkloadId>,
     pub(crate) due: Option<Time>,
     is_requested: bool,
 }
@@ -58,7 +58,7 @@ impl Scheduler {
     ) {
         self.sync(queue);
         let workloads = std::mem::take(&mut self.reviews.workloads);
-        let mut running: SortedMap<WorkloadId, SortedMap<Site, Duration>> = SortedMap::new();
+        let mut running: BTreeMap<WorkloadId, BTreeMap<Site, Duration>> = BTreeMap::new();
         for (number, job) in queue.running_jobs().filter(|(_, job)| workloads.contains(&job.class().workload())) {
             let Some(((nth, worker), (_, age))) = job.running().zip(job.assigned(now)) else { continue };
             let site = Site::of_attempt(Some(job), nth, worker);
@@ -87,7 +87,7 @@ impl Scheduler {
         &mut self,
         queue: &mut Queue,
         workload: WorkloadId,
-        running: &SortedMap<Site, Duration>,
+        running: &BTreeMap<Site, Duration>,
         others: &AlternativeWorkers,
         now: Time,
     ) -> bool {

@@ -4,11 +4,11 @@
 //! Only uploads count, because a job whose inputs arrive slowly can still be taken over; see `takeovers`. A worker
 //! becomes eligible again as soon as the others turn out to be busy or slower than expected. Nothing is persisted.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_farm::farm::Farm;
 use mutirao_queue::queue::{JobClassId, Queue};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
@@ -47,10 +47,10 @@ impl UploadSample {
 /// The measured upload speeds of a master's workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct SlowLinks {
-    last: SortedMap<ServerId, UploadSample>,
+    last: BTreeMap<ServerId, UploadSample>,
     /// Each slow worker's last upload. Its duration is divided by the number of uploads that were sharing the master's
     /// link.
-    slow: SortedMap<ServerId, UploadSample>,
+    slow: BTreeMap<ServerId, UploadSample>,
     /// The job classes from which some worker is excluded.
     restricted_classes: Vec<JobClassId>,
 }

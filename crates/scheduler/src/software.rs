@@ -3,13 +3,13 @@
 //!
 //! Workers of this master's own lab are always eligible. So is a borrowed worker if either version is unknown.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mutirao_conventions::software::{default_python, is_needed, mismatch, needs_python, runs_default_python};
 use mutirao_farm::farm::{Farm, FarmWorker};
 use mutirao_loans::slots::{OfferedPython, SlotLoans};
 use mutirao_queue::queue::{JobClassId, Queue};
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::cause::Cause;
@@ -42,10 +42,10 @@ const PYTHON_REMEDY: &str = ". Install that version there with uv, pixi or pyenv
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct SoftwareInfo {
     /// The versions of `python3` last seen on this master's own workers.
-    local_pythons: SortedSet<String>,
+    local_pythons: BTreeSet<String>,
     /// Messages about lenders that cannot run the jobs. Lenders report this only while jobs are waiting, but the user
     /// may ask later.
-    notes: SortedSet<String>,
+    notes: BTreeSet<String>,
 }
 
 /// The resources of a worker when it is idle. A draining worker reports zero slots, so it is assumed to have enough.
@@ -55,14 +55,14 @@ pub(crate) fn nominal_resources(worker: &FarmWorker) -> FreeResources<'_> {
 }
 
 /// The versions of `python3` on the workers that satisfy `needs`, even if they currently take no jobs.
-fn default_pythons(farm: &Farm, needs: &Needs) -> SortedSet<String> {
+fn default_pythons(farm: &Farm, needs: &Needs) -> BTreeSet<String> {
     let fitting = farm.workers().filter(|worker| nominal_resources(worker).fits(needs));
     fitting.filter_map(|worker| default_python(worker.resources()?, false)).collect()
 }
 
 /// The names of the workers that run commands but lack the software in `needs`, grouped by what they have instead.
-pub fn software_mismatches<'f>(farm: &'f Farm, needs: &Needs) -> SortedMap<String, Vec<&'f str>> {
-    let mut mismatches: SortedMap<String, Vec<&str>> = SortedMap::new();
+pub fn software_mismatches<'f>(farm: &'f Farm, needs: &Needs) -> BTreeMap<String, Vec<&'f str>> {
+    let mut mismatches: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for worker in farm.workers() {
         let runs_commands = worker.offer("shell").is_some();
         // Our own workers, which all support checkpoints, report their software only after their first message. Skip
@@ -101,7 +101,7 @@ pub fn why_unmet(farm: &Farm, needs: &Needs) -> (Cause, String) {
         let names = Vec::from_iter(names.filter(|name| describes_python(name)));
         names.iter().any(|name| name.starts_with(PYTHON_PREFIX)).then(|| names.join(" "))
     };
-    let kinds = SortedSet::from_iter(farm.workers().filter_map(of_worker));
+    let kinds = BTreeSet::from_iter(farm.workers().filter_map(of_worker));
     let kinds = Vec::from_iter(kinds.into_iter().take(MAX_LISTED_PLATFORMS)).join(", ");
     (cause, format!(" (the workers have: {})", if kinds.is_empty() { "no Python 3.9 or later" } else { &kinds }))
 }
@@ -120,12 +120,12 @@ fn class_if_python(queue: &Queue, number: JobNumber) -> Option<JobClassId> {
     (is_shell(service, method) && runs_default_python(&queue.params_of(number)?)).then_some(class)
 }
 
-fn listed(versions: &SortedSet<String>) -> String {
+fn listed(versions: &BTreeSet<String>) -> String {
     Vec::from_iter(versions.iter().map(String::as_str)).join(" and ")
 }
 
 impl<'a> PythonMatcher<'a> {
-    fn local_versions(&self, class: JobClassId) -> SortedSet<String> {
+    fn local_versions(&self, class: JobClassId) -> BTreeSet<String> {
         let mut versions = default_pythons(self.farm, self.queue.classes().needs(class));
         if versions.is_empty() && !self.queue.classes().needs(class).is_large() {
             let in_lab = self.slots.offered_pythons().filter(|python| python.is_same_lab);
@@ -187,8 +187,8 @@ impl Constraints {
         farm: &Farm,
         slots: &SlotLoans,
         now: Time,
-    ) -> SortedMap<JobClassId, Vec<ServerId>> {
-        let mut excluded = SortedMap::new();
+    ) -> BTreeMap<JobClassId, Vec<ServerId>> {
+        let mut excluded = BTreeMap::new();
         if !slots.has_lenders() {
             return excluded;
         }

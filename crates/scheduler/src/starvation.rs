@@ -6,9 +6,10 @@
 //!
 //! Jobs with a GPU precede those without, but each of those yields to at most [`MAX_BYPASSES`] of them.
 
+use std::collections::BTreeMap;
+
 use mutirao_farm::farm::{Farm, WorkerKey};
 use mutirao_queue::queue::Queue;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 
 use crate::fair_share::{FairShare, FairSharePick};
@@ -21,9 +22,9 @@ const MAX_BYPASSES: u64 = 32;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Starvation {
     /// How often the heads of ready queues have been passed over.
-    bypasses: SortedMap<JobNumber, u64>,
+    bypasses: BTreeMap<JobNumber, u64>,
     /// How many jobs with a GPU have started while these heads, which need none, were waiting.
-    yields: SortedMap<JobNumber, u64>,
+    yields: BTreeMap<JobNumber, u64>,
     pub(crate) starved: Option<JobNumber>,
 }
 

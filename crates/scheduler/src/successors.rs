@@ -8,13 +8,12 @@
 //! A policy that should prevent even a successor belongs in `would_inherit`. The modules `successors` of `queue`,
 //! `farm`, `loans` and `worker` follow such a job until it starts.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::time::Duration;
 
 use mutirao_farm::farm::{Farm, FarmWorker, SuccessorOrigin};
 use mutirao_loans::slots::SlotLoans;
 use mutirao_queue::queue::{Job, JobClassId, Queue};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_state_machine::ring_set::earlier;
@@ -90,7 +89,7 @@ pub(crate) struct AllSeries {
     all: Vec<Series>,
     count: u64,
     /// The latest round trip to each worker, and when it was measured.
-    round_trips: SortedMap<ServerId, (Duration, Time)>,
+    round_trips: BTreeMap<ServerId, (Duration, Time)>,
     /// The jobs that were started in the ordinary way, and may join a series once they are sent.
     newcomers: Vec<JobNumber>,
     /// When the jobs of a series will count as long.
@@ -326,7 +325,7 @@ impl Scheduler {
         farm.reindex_dirty();
         let has_changed = queue.take_successors_changed();
         let mut all = std::mem::take(&mut self.series.all);
-        let mut sent = SortedMap::<JobClassId, u64>::new();
+        let mut sent = BTreeMap::<JobClassId, u64>::new();
         for series in &mut all {
             series.members.retain(|job| queue.running_attempt(*job).is_some_and(|(_, it)| *it == series.worker));
             if has_changed {
@@ -407,7 +406,7 @@ impl Scheduler {
         if farm.available_variants() == 0 {
             return;
         }
-        let mut idle = SortedMap::new();
+        let mut idle = BTreeMap::new();
         for at in 0..all.len() {
             let class = all[at].class;
             let Some(job) = all[at].unrecalled().next() else { continue };

@@ -19,9 +19,9 @@
 //! For jobs that take one GPU, each GPU of a worker goes through these states by itself, and counts as a worker here.
 //! Only a whole worker can be unfit.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_state_machine::refusals::mentions_gpu;
 use mutirao_wire::ServerId;
@@ -189,7 +189,7 @@ impl WorkerRecord {
 /// The state of the rest of the node that a review of failures takes into account.
 pub(crate) struct ReviewContext<'a> {
     /// The workers that are running jobs of this workload, each with the age of its oldest attempt.
-    pub(crate) running: &'a SortedMap<Site, Duration>,
+    pub(crate) running: &'a BTreeMap<Site, Duration>,
     /// The local workers that could run the workload.
     pub(crate) local_workers: &'a [Site],
     pub(crate) may_borrow: bool,
@@ -203,7 +203,7 @@ pub(crate) struct WorkerHealth {
     pub(crate) is_batch: bool,
     /// Whether the jobs are commands that were submitted without a batch.
     pub(crate) is_unbatched: bool,
-    workers: SortedMap<Site, WorkerRecord>,
+    workers: BTreeMap<Site, WorkerRecord>,
     pub(crate) has_failures: bool,
     /// Whether a job has succeeded, or has been running much longer than any failed attempt did.
     appears_runnable: bool,

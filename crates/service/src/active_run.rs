@@ -6,12 +6,12 @@
 //! nothing is acknowledged for [`READER_TIMEOUT`]. The remaining output is then dropped, which readers can tell from
 //! the positions.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use mutirao_process::tree::ProcessTree;
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::{Outcome, Run};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::human_duration;
@@ -101,7 +101,7 @@ pub(super) struct ActiveRun {
     /// The processes of the run's command, once they have started.
     tree: Mutex<Option<Weak<ProcessTree>>>,
     /// The indices of the GPUs that the run's processes have used without requesting one.
-    used_gpus: Mutex<SortedSet<u32>>,
+    used_gpus: Mutex<BTreeSet<u32>>,
     /// The process that [`crate::Service::send_ahead`] has given the job, until somebody reads its answer.
     sent: Mutex<Option<Box<SentJob>>>,
     /// The permission to store the run's result in the cache. Set only after a cache miss.
@@ -324,7 +324,7 @@ impl ActiveRun {
         crate::gpus::unrequested::watch(self);
     }
 
-    pub(super) fn used_gpus(&self) -> MutexGuard<'_, SortedSet<u32>> {
+    pub(super) fn used_gpus(&self) -> MutexGuard<'_, BTreeSet<u32>> {
         self.used_gpus.lock().expect("no holder of this lock panics")
     }
 

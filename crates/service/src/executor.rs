@@ -3,6 +3,7 @@
 //! A *run* is one execution of a service method: an attempt of a job, or a call. A *program* is a service that is
 //! implemented by an external process.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -11,7 +12,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{any, io};
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Outcome, Run, RunId};
 use mutirao_wire::{MAX_SERVICES, ServiceName, ServiceOffer};
 
@@ -24,7 +24,7 @@ use super::{Context, ExecutorConfig, Failure, Report, Service, Workspace, enforc
 
 /// Executes runs for the core. Dropping it ends all runs immediately.
 pub struct Executor {
-    services: SortedMap<ServiceName, RustService>,
+    services: BTreeMap<ServiceName, RustService>,
     pub(super) runs: Arc<RunTable>,
     #[cfg(target_os = "linux")]
     pub(super) parked: super::parked::ParkedRuns,
@@ -57,7 +57,7 @@ impl Executor {
         if config.rescan < Duration::from_millis(10) || config.rescan > Duration::from_secs(3600) {
             return invalid(format!("rescan is {:?}; expected 10 ms to 1 h", config.rescan));
         }
-        let mut services = SortedMap::new();
+        let mut services = BTreeMap::new();
         let lacks_shell = config.allow_exec && !config.services.iter().any(|it| it.is_shell());
         let shell: Option<Box<dyn Service>> = if lacks_shell { Some(Box::<ShellService>::default()) } else { None };
         let (fallbacks, others): (Vec<_>, Vec<_>) = config.services.into_iter().partition(|it| it.is_fallback());

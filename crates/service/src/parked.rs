@@ -4,11 +4,11 @@
 //! waking a thread and being woken by it would cost more than the rest of the worker's work. Stopping a parked run
 //! kills its process, which also ends the wait.
 
+use std::collections::BTreeMap;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Outcome, RunId};
 use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
@@ -22,7 +22,7 @@ use super::{Context, Service};
 /// The maximum number of events that one system call returns.
 const MAX_EVENTS: usize = 64;
 
-type ParkedTable = SortedMap<RunId, (Arc<ActiveRun>, Arc<dyn Service>)>;
+type ParkedTable = BTreeMap<RunId, (Arc<ActiveRun>, Arc<dyn Service>)>;
 
 /// The parked runs of an executor.
 #[derive(Default)]

@@ -1,6 +1,7 @@
 //! Discovers this machine's Python interpreters, once. Most versions are inferred from file names, so that a worker
 //! starts quickly.
 
+use std::collections::BTreeSet;
 use std::env::consts::EXE_SUFFIX;
 use std::ffi::OsString;
 use std::fs::File;
@@ -12,7 +13,6 @@ use std::time::Duration;
 use std::{env, fs, thread};
 
 use mutirao_process::sandbox::SandboxPolicy;
-use mutirao_sorted::SortedSet;
 use mutirao_wire::setup::PYTHON_PREFIX;
 
 /// The oldest Python 3 minor version that the `mutirao` package supports.
@@ -55,13 +55,13 @@ fn managed_dirs(variable: &dyn Fn(&str) -> Option<OsString>) -> Vec<PathBuf> {
 /// The `bin` directories of the installations in `parent` whose `python3` is an interpreter, not a script.
 fn installations_in(parent: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(parent).into_iter().flatten().flatten();
-    let dirs = SortedSet::from_iter(entries.map(|installation| installation.path().join("bin")));
+    let dirs = BTreeSet::from_iter(entries.map(|installation| installation.path().join("bin")));
     dirs.into_iter().filter(|dir| version_by_name(&dir.join("python3")).is_some()).collect()
 }
 
 /// The named resources that a worker advertises, such as `python3-11` and `python3-14t`.
 pub fn names() -> Vec<String> {
-    let versions = SortedSet::from_iter(INTERPRETERS.iter().map(|(minor, _)| *minor));
+    let versions = BTreeSet::from_iter(INTERPRETERS.iter().map(|(minor, _)| *minor));
     versions.iter().map(|(number, kind)| format!("{PYTHON_PREFIX}{number}{kind}")).collect()
 }
 
@@ -103,7 +103,7 @@ pub(super) fn interpreters_for(version: &str, named: &Path) -> Vec<PathBuf> {
 
 fn find(dirs: impl Iterator<Item = PathBuf>) -> Vec<(PythonMinor, PathBuf)> {
     let mut found = Vec::new();
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     let dirs = dirs.flat_map(|dir| resolve_shims(&dir).unwrap_or_else(|| vec![dir]));
     for dir in dirs.filter(|dir| dir.is_absolute() && dir.canonicalize().is_ok_and(|real| seen.insert(real))) {
         let default = default_python_in(&dir);
@@ -213,7 +213,7 @@ mod tests {
             "PIXI_HOME" => Some(home.path().join("moved").into()),
             _ => None,
         };
-        let minors = SortedSet::from_iter(find(managed_dirs(&variable).into_iter()).iter().map(|((it, _), _)| *it));
+        let minors = BTreeSet::from_iter(find(managed_dirs(&variable).into_iter()).iter().map(|((it, _), _)| *it));
         assert_eq!(Vec::from_iter(minors), [10, 12, 13]);
     }
 

@@ -4,13 +4,13 @@
 //!
 //! A *run* is one execution of a service method. Its *grant* lists the resources that the core has reserved for it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 use std::{io, mem};
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{Outcome, RunId};
 use mutirao_wire::needs::ResourceGrant;
 
@@ -37,8 +37,8 @@ pub(super) struct RunTable {
 
 #[derive(Default)]
 struct RunTableState {
-    runs: SortedMap<RunId, RunTableEntry>,
-    alarms: SortedSet<(Instant, RunId)>,
+    runs: BTreeMap<RunId, RunTableEntry>,
+    alarms: BTreeSet<(Instant, RunId)>,
     /// When the deadline thread will next wake up. `None` if it sleeps until notified.
     wakes_at: Option<Instant>,
     ended: bool,

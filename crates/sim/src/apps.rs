@@ -18,10 +18,10 @@
 //! 6. No instance is restarted, except to move it off a worker that runs another instance. With `KEEP_RUNNING`, a
 //!    master may be down for longer than the lease.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mutirao_core::Input;
-use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_state_machine::processes::{KillDeadlines, ProcessCommand, ProcessEvent, ProcessLaunch};
 use mutirao_wire::Body;
 use mutirao_wire::cause::Cause;
@@ -257,16 +257,16 @@ fn random_instance(
 #[derive(Default)]
 pub(super) struct AppsOracle {
     /// The machine, and its incarnation, that received each fencing token.
-    fences: SortedMap<u64, (HostId, u64)>,
+    fences: BTreeMap<u64, (HostId, u64)>,
     /// The processes seen so far, as machine, incarnation and process number.
-    seen: SortedSet<(HostId, u64, u64)>,
+    seen: BTreeSet<(HostId, u64, u64)>,
     /// When each instance index last had a running process.
-    last_seen: SortedMap<u32, Time>,
+    last_seen: BTreeMap<u32, Time>,
     /// The machine on which each instance index was last started.
-    hosts: SortedMap<u32, HostId>,
+    hosts: BTreeMap<u32, HostId>,
     /// For each worker that accepts instances: since when it has been receiving assignments, and when it last received
     /// any.
-    served: SortedMap<HostId, (Time, Time)>,
+    served: BTreeMap<HostId, (Time, Time)>,
     /// The number of faults, the highest term, and when one of them last changed.
     last_disruption: (u64, u64, Time),
 }
@@ -331,17 +331,17 @@ impl Oracle for AppsOracle {
             return Err(format!("instance {index} is not replaced within {limit:?}"));
         }
         let address = |(host, it): &(HostId, &SimInstance)| format!("10.0.0.{host}:{}", it.port);
-        let wanted: SortedSet<String> = all.iter().map(address).collect();
+        let wanted: BTreeSet<String> = all.iter().map(address).collect();
         let mut missing = Vec::new();
         for node in world.machines[..world.plan.masters].iter().filter_map(SimMachine::node) {
-            let listed: SortedSet<String> = node.ready_instances().map(|(_, it)| it.address.to_string()).collect();
+            let listed: BTreeSet<String> = node.ready_instances().map(|(_, it)| it.address.to_string()).collect();
             if let Some(bad) = all.iter().find(|it| it.1.healthy_at == Time::FAR && listed.contains(&address(it))) {
                 return Err(format!("{bad:?} gets requests"));
             }
             missing.extend((listed != wanted).then(|| format!("{listed:?} are listed, but {wanted:?} run")));
         }
         let mut indexes: Vec<u32> = all.iter().map(|(_, it)| it.index).collect();
-        indexes.order();
+        indexes.sort();
         if !indexes.into_iter().eq(0..MIN_INSTANCES) || all.iter().any(|(_, it)| it.revision != all[0].1.revision) {
             missing.push(format!("these run: {all:?}"));
         }

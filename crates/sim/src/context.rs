@@ -1,9 +1,9 @@
 //! The environment of the simulated machines: the time, the event schedule, the network and the oracles.
 
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 
 use super::Tally;
@@ -28,7 +28,7 @@ pub(super) struct SimContext {
     pub(super) network: SimNetwork,
     pub(super) oracles: Oracles,
     pub(super) tally: Tally,
-    schedule: SortedMap<(Time, u64), SimStep>,
+    schedule: BTreeMap<(Time, u64), SimStep>,
     seq: u64,
     trace: DefaultHasher,
 }
@@ -43,7 +43,7 @@ impl SimContext {
             network: SimNetwork::new(&plan),
             oracles: Oracles::new(&plan),
             tally: Tally::default(),
-            schedule: SortedMap::new(),
+            schedule: BTreeMap::new(),
             seq: 0,
             trace: DefaultHasher::default(),
             plan,

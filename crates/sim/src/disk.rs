@@ -8,11 +8,10 @@
 //!               └──── crash ─────┴────> lost, except the beginning of the batch being written
 //! ```
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mutirao_core::Input;
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{
     GroupWrite, GroupWriteSeq, JobNumber, JobSpec, JobWrite, StoredGroup, StoredJob, StoredState, WriteSeq,
 };
@@ -83,7 +82,7 @@ struct JobOnDisk {
 /// The durable contents of a disk at one moment.
 #[derive(Clone, Debug)]
 pub(super) struct DiskSnapshot {
-    jobs: SortedMap<JobNumber, JobOnDisk>,
+    jobs: BTreeMap<JobNumber, JobOnDisk>,
     /// The highest job number ever stored.
     pub(super) highest: Option<JobNumber>,
     /// The consensus state that the master loads at start-up.
@@ -96,7 +95,7 @@ impl DiskSnapshot {
     /// The contents of a disk that has never been written to.
     fn empty(rng: &mut SimRng) -> DiskSnapshot {
         let state_id = GroupId::new(format!("{:016x}", rng.next())).expect("hexadecimal digits");
-        DiskSnapshot { jobs: SortedMap::new(), highest: None, group: StoredGroup::fresh(state_id), values: Vec::new() }
+        DiskSnapshot { jobs: BTreeMap::new(), highest: None, group: StoredGroup::fresh(state_id), values: Vec::new() }
     }
 }
 
@@ -110,7 +109,7 @@ pub(super) struct SimDisk {
     /// Until the given time, each batch takes the given duration longer.
     pub(super) slowdown: (Time, Duration),
     /// Deliberate fault: jobs that were reported as durable but are not.
-    falsely_acked: SortedSet<JobNumber>,
+    falsely_acked: BTreeSet<JobNumber>,
     loses_outcomes: bool,
     /// Whether the data directory was ever lost.
     pub(super) was_lost: bool,
@@ -124,7 +123,7 @@ impl SimDisk {
             queues: Default::default(),
             failing_until: Time::ZERO,
             slowdown: (Time::ZERO, Duration::ZERO),
-            falsely_acked: SortedSet::new(),
+            falsely_acked: BTreeSet::new(),
             loses_outcomes,
             was_lost: false,
         }

@@ -11,9 +11,9 @@
 //! 2. **A drained master accepts no job**, if it has acknowledged its own drain. It still stores replicas for other
 //!    masters.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, ControlAction, ControlAnswer};
@@ -46,18 +46,18 @@ fn node_id(host: HostId, plan: &Plan) -> Option<String> {
 pub(super) struct DrainOracle {
     /// For each master and link whose latest request is a drain: when it was received. A link carries one request at a
     /// time.
-    requested_at: SortedMap<(HostId, LinkId), Time>,
+    requested_at: BTreeMap<(HostId, LinkId), Time>,
     /// For each node, when any master last received a request to resume it.
-    resumed: SortedMap<String, Time>,
+    resumed: BTreeMap<String, Time>,
     /// The drains to which the invariants currently apply, each with its master.
-    confirmed: SortedSet<(HostId, String)>,
+    confirmed: BTreeSet<(HostId, String)>,
     /// If the master is handling the completion of a write of shared values, whether that write succeeded. Otherwise
     /// `None`.
     is_written: Option<bool>,
     /// The attempts that have been assigned. A master may resend an assignment when its worker reconnects.
-    sent: SortedSet<Attempt>,
+    sent: BTreeSet<Attempt>,
     /// The jobs that each master has written. It writes a job again when its options change.
-    stored: SortedSet<(HostId, JobNumber)>,
+    stored: BTreeSet<(HostId, JobNumber)>,
 }
 
 impl DrainOracle {
@@ -126,7 +126,7 @@ impl Oracle for DrainOracle {
 #[derive(Default)]
 pub(super) struct DrainClient {
     /// The nodes that this client has ever tried to drain.
-    drained_nodes: SortedSet<String>,
+    drained_nodes: BTreeSet<String>,
     /// After the faults: the (master, node) pairs that remain in the current round of resume requests.
     round: Option<Vec<(HostId, String)>>,
     /// Whether the current round has found a node that was still drained.

@@ -1,9 +1,9 @@
 //! A simulated job executor for workers. Each *run* (one execution of a job) takes a random time, and then succeeds or
 //! fails.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Outcome, Run, RunId};
 use mutirao_wire::course::Range;
 use mutirao_wire::{Attempt, Json};
@@ -38,7 +38,7 @@ pub(super) struct ComputedResult {
 /// The executor of a worker.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SimExecutor {
-    runs: SortedMap<RunId, SimRun>,
+    runs: BTreeMap<RunId, SimRun>,
 }
 
 impl SimExecutor {

@@ -1,9 +1,9 @@
 //! Runs a real node and real protocol sessions on a simulated machine, wired together as in `runtime`.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use mutirao_core::{Core, Input};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::links::outbound_session;
 use mutirao_state_machine::{JobNumber, JobWrite, LinkId, Output};
 use mutirao_wire::gossip::{MAX_PACKET_BYTES, Packet};
@@ -102,9 +102,9 @@ pub(super) struct NativeHost {
     clock: SkewedClock,
     pub(super) node: Core,
     prepared: Prepared,
-    links: SortedMap<LinkId, HostLink>,
+    links: BTreeMap<LinkId, HostLink>,
     /// Connections that are not open yet.
-    connecting: SortedMap<LinkId, SimConnId>,
+    connecting: BTreeMap<LinkId, SimConnId>,
     next_accepted: u64,
     dialects: DialectMemory,
     /// Pending requests for the disk and the executor.
@@ -126,8 +126,8 @@ impl NativeHost {
             clock,
             node,
             prepared,
-            links: SortedMap::new(),
-            connecting: SortedMap::new(),
+            links: BTreeMap::new(),
+            connecting: BTreeMap::new(),
             next_accepted: 0,
             dialects: DialectMemory::default(),
             requests: Vec::new(),

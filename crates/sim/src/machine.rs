@@ -1,12 +1,11 @@
 //! Simulated machines, and the code that starts their programs.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::time::Duration;
 
 use mutirao_core::{Core, CoreView, Input, Startup};
 use mutirao_group::apps::WorkerIncarnation;
 use mutirao_loans::whole::LoanConfig;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::course_state::CourseState;
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::masters::ExpectedMaster;
@@ -92,7 +91,7 @@ pub(super) struct SimMachine {
     /// When the worker was last told the state of its GPUs.
     pub(super) gpus_measured_at: Time,
     /// The app processes, keyed by the incarnation that started them and their number.
-    pub(super) instances: SortedMap<(u64, u64), crate::apps::SimInstance>,
+    pub(super) instances: BTreeMap<(u64, u64), crate::apps::SimInstance>,
     /// The last incarnation in which the node was told to stop.
     pub(super) stop_requested_in: u64,
     /// Whether the machine is never started again.
@@ -122,7 +121,7 @@ impl SimMachine {
             archives: 0,
             executor: SimExecutor::default(),
             gpus_measured_at: Time::ZERO,
-            instances: SortedMap::new(),
+            instances: BTreeMap::new(),
             stop_requested_in: 0,
             stays_down: false,
         }

@@ -10,9 +10,9 @@
 //!    [`STARVATION_TIMEOUT`] of the last fault. The last master has no small jobs, because its own jobs would take
 //!    priority over all guest jobs.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Run, RunId};
 use mutirao_wire::needs::WorkerResources;
 use serde_json::{Value, json};
@@ -171,7 +171,7 @@ impl SimClient for SmallJobClient {
 #[derive(Default)]
 pub(super) struct OverbookingOracle {
     /// For each worker, the resources that its runs use, and the numbers of their GPUs.
-    runs: SortedMap<HostId, Vec<(RunId, SimResources, Vec<u32>)>>,
+    runs: BTreeMap<HostId, Vec<(RunId, SimResources, Vec<u32>)>>,
 }
 
 impl Oracle for OverbookingOracle {

@@ -5,10 +5,9 @@
 //! machine resets its connections; if the reset is lost in a cut, the peer only notices when it sends. A connection may
 //! also die silently, as when a router drops its state: nothing arrives any more, and neither side is notified.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 
 use super::plan::Plan;
@@ -116,11 +115,11 @@ pub(super) struct SimNetwork {
     delay: (Duration, Duration),
     loss_percent: u64,
     duplicate_percent: u64,
-    conns: SortedMap<SimConnId, SimConnection>,
+    conns: BTreeMap<SimConnId, SimConnection>,
     next: u64,
-    blocked: SortedSet<(HostId, HostId)>,
+    blocked: BTreeSet<(HostId, HostId)>,
     /// Machines that are running.
-    up: SortedSet<HostId>,
+    up: BTreeSet<HostId>,
     /// Pending network steps, which the simulation moves to its own schedule.
     pub(super) scheduled: Vec<(Time, NetworkStep)>,
 }
@@ -403,7 +402,7 @@ mod tests {
 
     /// Runs the network until it is idle, and returns the delivered events in order.
     fn drain(network: &mut SimNetwork) -> Vec<(HostId, NetworkEvent)> {
-        let mut schedule: SortedMap<(Time, u64), NetworkStep> = SortedMap::new();
+        let mut schedule: BTreeMap<(Time, u64), NetworkStep> = BTreeMap::new();
         let mut seq = 0;
         let mut arrivals = Vec::new();
         loop {
@@ -510,7 +509,7 @@ mod tests {
                 other => panic!("{other:?}"),
             })
             .collect();
-        let distinct: SortedSet<u8> = came.iter().copied().collect();
+        let distinct: BTreeSet<u8> = came.iter().copied().collect();
         assert!(distinct.len() < 200, "some are lost");
         assert!(came.len() > distinct.len(), "some come twice");
         assert!(!came.is_sorted(), "some overtake");

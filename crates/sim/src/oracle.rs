@@ -1,9 +1,9 @@
 //! Oracles check the invariants. Each scenario has one, which collects observations from nodes, disks and clients and
 //! compares them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Run;
 use mutirao_wire::time::Time;
 
@@ -45,7 +45,7 @@ impl WorldView<'_> {
 
 /// How often worlds have reached each situation that an oracle is about.
 #[derive(Debug, Default)]
-pub(super) struct Coverage(SortedMap<&'static str, u64>);
+pub(super) struct Coverage(BTreeMap<&'static str, u64>);
 
 impl Coverage {
     pub(super) fn count(&mut self, situation: &'static str, is_reached: bool) {

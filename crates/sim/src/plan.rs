@@ -1,9 +1,9 @@
 //! The parameters of a world. All scenarios use this one format, and each generates its own plans from the seed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_state_machine::grace_policy::GracePolicy;
 
 use super::agreement::{self, AgreementPlan};
@@ -109,7 +109,7 @@ pub struct Plan {
     /// Which masters and workers also lend slots.
     pub(super) slots: SlotPlan,
     /// The resources of each worker that supports resource requirements. If empty, no job has such requirements.
-    pub(super) resources: SortedMap<HostId, SimResources>,
+    pub(super) resources: BTreeMap<HostId, SimResources>,
     /// The workers that keep jobs which are sent ahead. Unless it is empty, all jobs are in batches.
     pub(super) takes_successors: Vec<HostId>,
     /// The workers' cards and their users. `None` if GPUs are only counted.
@@ -171,7 +171,7 @@ impl Plan {
             agreement: None,
             loans: None,
             slots: SlotPlan::default(),
-            resources: SortedMap::new(),
+            resources: BTreeMap::new(),
             takes_successors: Vec::new(),
             gpus: None,
             is_benchmark: false,
@@ -262,7 +262,7 @@ impl Plan {
         while let Some(next) = (0..self.masters).find(|new| joins(*new, &cluster)) {
             cluster.push(next);
         }
-        cluster.order();
+        cluster.sort();
         cluster
     }
 }

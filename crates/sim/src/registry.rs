@@ -12,9 +12,9 @@
 //! Invariants 1, 2 and 4 apply to the peers that a node sends heartbeats to, not to those that it knows only by gossip.
 //! One world in eight has so many masters that gossip replaces the heartbeats. There only invariants 3 and 5 hold.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{FULL_MESH_LIMIT, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, EventKind, Learnt, NodeEntry, Status};
@@ -68,20 +68,20 @@ struct ExpectedRegistry {
     interval: Duration,
     /// How far the simulated clock may miss a deadline because of rounding.
     tick: Duration,
-    configured: SortedSet<HostId>,
-    peers: SortedMap<HostId, ExpectedPeerState>,
-    pending_heartbeats: SortedMap<LinkId, HostId>,
+    configured: BTreeSet<HostId>,
+    peers: BTreeMap<HostId, ExpectedPeerState>,
+    pending_heartbeats: BTreeMap<LinkId, HostId>,
     /// The ids of peers that have announced that they are leaving.
-    departed: SortedSet<String>,
+    departed: BTreeSet<String>,
     /// Machines whose last answer was truncated. A node may treat a partial answer as a sign of life, so their entries
     /// are not checked until the next complete one.
-    garbled: SortedSet<HostId>,
+    garbled: BTreeSet<HostId>,
 }
 
 /// Checks the registries of all nodes.
 #[derive(Default)]
 pub(super) struct RegistryOracle {
-    nodes: SortedMap<HostId, ExpectedRegistry>,
+    nodes: BTreeMap<HostId, ExpectedRegistry>,
     /// The number of TIMEOUT events, all verified as correct.
     timeouts: u64,
     /// Whether the recovery time after the faults has elapsed.
@@ -172,8 +172,8 @@ impl Oracle for RegistryOracle {
 
 /// Checks that no key and no address is listed twice, and that an id is repeated only at a configured address.
 fn check_unique(registry: &[NodeEntry]) -> InvariantResult {
-    let mut keys = SortedSet::new();
-    let mut addresses = SortedSet::new();
+    let mut keys = BTreeSet::new();
+    let mut addresses = BTreeSet::new();
     for entry in registry {
         if !keys.insert(&entry.key) {
             return Err(format!("the key {} is listed twice", entry.key));

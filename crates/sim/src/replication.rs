@@ -21,9 +21,9 @@
 //!
 //! 6. A master that is cut off from the majority starts no job, once it has had the time to notice.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::Run;
 use mutirao_wire::{Attempt, Body, JobId, JobStatus, JobTask, JobView, Json, StoredOptions};
 use serde_json::{Value, json};
@@ -159,15 +159,15 @@ impl World {
 #[derive(Default)]
 pub(super) struct ReplicationOracle {
     /// The accepted jobs, each with the first outcome that was reported.
-    jobs: SortedMap<JobId, Option<(JobStatus, Option<Json>)>>,
+    jobs: BTreeMap<JobId, Option<(JobStatus, Option<Json>)>>,
     attempts: u64,
     /// The worker that has started each attempt.
-    started: SortedMap<Attempt, HostId>,
+    started: BTreeMap<Attempt, HostId>,
     relays: RelayFilter,
 }
 
 /// The ids of the jobs on the disk of each master.
-fn stored_job_ids(world: &WorldView<'_>) -> Vec<SortedSet<String>> {
+fn stored_job_ids(world: &WorldView<'_>) -> Vec<BTreeSet<String>> {
     let ids = |(host, machine): (HostId, &super::machine::SimMachine)| {
         let jobs = machine.disk.stored_jobs(world.now).into_iter();
         let id = |job: mutirao_state_machine::StoredJob| match StoredOptions::split(job.spec.key.as_deref()).1?.original
@@ -272,7 +272,7 @@ pub(super) struct ReplicationClient {
     host: HostId,
     home: HostId,
     /// The accepted jobs, each with the outcomes that masters have reported after the faults.
-    jobs: Vec<(String, SortedMap<HostId, Value>)>,
+    jobs: Vec<(String, BTreeMap<HostId, Value>)>,
     faults_stopped: bool,
     /// The job to query next, and the master to ask. A job of `None` means that a new job is submitted.
     next: Option<(Option<usize>, HostId)>,
@@ -284,7 +284,7 @@ impl ReplicationClient {
     }
 
     fn unconfirmed(&self) -> impl Iterator<Item = usize> {
-        let agrees = |ends: &SortedMap<HostId, Value>| {
+        let agrees = |ends: &BTreeMap<HostId, Value>| {
             ends.values().any(|one| ends.values().filter(|it| *it == one).count() > 1)
         };
         (0..self.jobs.len()).filter(move |nth| !agrees(&self.jobs[*nth].1))
@@ -336,7 +336,7 @@ impl SimClient for ReplicationClient {
         let Some(asked) = asked else { return Ok(ClientAction::Wait) };
         let has_ended = matches!(answer["STATUS"].as_str(), Some("OK" | "NOK" | "CANCELLED" | "BURIED"));
         match (asked.operation, answer["JOB_ID"].as_str()) {
-            (None, Some(id)) => self.jobs.push((id.to_owned(), SortedMap::new())),
+            (None, Some(id)) => self.jobs.push((id.to_owned(), BTreeMap::new())),
             (Some(nth), _) if has_ended && self.faults_stopped => {
                 self.jobs[nth].1.insert(asked.server, json!([answer["STATUS"], answer["RESULT"]]));
             }

@@ -7,9 +7,9 @@
 //! 1. **A successor that was returned has not started**, on that worker.
 //! 2. **Without faults, failures and requests, every job runs once**, as its first attempt.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::Run;
 use mutirao_wire::series::{SeriesStep, SlotReport};
 use mutirao_wire::time::micros;
@@ -55,7 +55,7 @@ pub(super) fn shape_job(submit: &mut Value, client: HostId, usual: Duration, rng
 /// Checks the invariants of successors.
 #[derive(Default)]
 pub(super) struct SeriesOracle {
-    started: SortedSet<(Attempt, HostId)>,
+    started: BTreeSet<(Attempt, HostId)>,
     coverage: Coverage,
 }
 

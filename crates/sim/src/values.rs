@@ -11,10 +11,10 @@
 //!    unless a disk was lost. Expired values are removed.
 //! 5. **Watchers catch up.** Eventually each watcher has exactly the same values as its master.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_peers::values::ValueTable;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::shared::PIECE_BYTES;
 use serde_json::{Value, json};
 
@@ -31,7 +31,7 @@ const PREFIX: &str = "key-";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maps keys to version strings. Later versions sort higher.
-type VersionsByKey = SortedMap<String, String>;
+type VersionsByKey = BTreeMap<String, String>;
 
 /// Collects the clients' writes and answers, and checks all invariants except monotonicity, which the clients check.
 #[derive(Default)]
@@ -39,11 +39,11 @@ pub(super) struct ValuesOracle {
     /// The key and the length of each value that was sent. A value begins with its index in this list.
     written: Vec<(String, usize)>,
     /// For each version seen, the index of its value in `written`.
-    contents: SortedMap<String, usize>,
+    contents: BTreeMap<String, usize>,
     /// The highest version that each master has acknowledged, by master and key.
-    acknowledged: SortedMap<(HostId, String), String>,
+    acknowledged: BTreeMap<(HostId, String), String>,
     /// For each watching client: its master, and the versions that it has received.
-    watchers: SortedMap<HostId, (HostId, VersionsByKey)>,
+    watchers: BTreeMap<HostId, (HostId, VersionsByKey)>,
 }
 
 impl ValuesOracle {

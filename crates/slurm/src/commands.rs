@@ -2,6 +2,7 @@
 //!
 //! All our allocations share a unique job name, so Slurm can list and cancel them even if we never received their ids.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::PathBuf;
@@ -9,7 +10,6 @@ use std::process::{Command, ExitStatus};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::SortedMap;
 
 use crate::options::{SbatchOptions, parse_time_limit};
 use crate::planner::{AllocationId, AllocationPhase, SqueueRow};
@@ -37,7 +37,7 @@ pub struct Slurm {
     /// The directory that receives each allocation's output, as `ID.out`. It must exist.
     pub dir: PathBuf,
     /// The complete environment of the commands. Slurm stores the environment of `sbatch`.
-    pub variables: SortedMap<String, String>,
+    pub variables: BTreeMap<String, String>,
 }
 
 impl Slurm {

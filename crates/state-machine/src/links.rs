@@ -1,8 +1,8 @@
 //! A node's links (connections): id allocation, addresses, and the peer at the other end.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::{Dialect, PeerProbe, RequestId, RequestSeq, ServerId, Session};
 
 use super::LinkId;
@@ -110,7 +110,7 @@ pub struct OpenLink {
 /// All open links.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LinkTable {
-    table: SortedMap<LinkId, OpenLink>,
+    table: BTreeMap<LinkId, OpenLink>,
     /// The link and sequence number of the request being handled. `None` once a handler has taken them to answer it.
     current_request: Option<(LinkId, RequestSeq)>,
 }

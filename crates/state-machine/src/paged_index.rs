@@ -82,7 +82,7 @@ impl PagedIndex {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_sorted::SortedMap;
+    use std::collections::BTreeMap;
     use proptest::prelude::*;
 
     use super::*;
@@ -91,7 +91,7 @@ mod tests {
         #[test]
         fn behaves_like_a_map(steps in prop::collection::vec((0..3u8, prop_oneof![0..200u64, u64::MAX - 70..=u64::MAX]), 0..200)) {
             let mut pages = PagedIndex::default();
-            let mut model = SortedMap::new();
+            let mut model = BTreeMap::new();
             for (count, (step, number)) in (0..).zip(steps) {
                 match step {
                     0 => {

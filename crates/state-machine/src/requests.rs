@@ -5,9 +5,9 @@
 //! differences between the callers: gossip, shared values and job replication; loans; generation 2026/2; and the event
 //! loop.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Message, RequestId};
 
@@ -96,7 +96,7 @@ pub struct RequestOutcome<P> {
 #[derive(Debug)]
 pub struct RequestTracker<P> {
     policy: RequestPolicy,
-    connections: SortedMap<LinkId, RequestConnection<P>>,
+    connections: BTreeMap<LinkId, RequestConnection<P>>,
     /// Requests on links that another component opened, each with its deadline, oldest first.
     on_other_links: Vec<(LinkId, OutboundRequest<P>, Option<Time>)>,
     /// The counter from which link ids and request ids are made.
@@ -116,7 +116,7 @@ impl<P> RequestTracker<P> {
     pub fn new(policy: RequestPolicy) -> RequestTracker<P> {
         RequestTracker {
             policy,
-            connections: SortedMap::new(),
+            connections: BTreeMap::new(),
             on_other_links: Vec::new(),
             count: 0,
             out: Outbox::default(),
@@ -269,7 +269,7 @@ impl<P> RequestTracker<P> {
     /// Handles the closing of any link, or any other failure to open it.
     pub fn on_closed(&mut self, link: LinkId, reason: &str, now: Time) {
         let mut lost: Vec<_> = self.on_other_links.extract_if(.., |(on, ..)| *on == link).map(|it| it.1).collect();
-        lost.order_by(|one, other| one.message.id.cmp(&other.message.id));
+        lost.sort_by(|one, other| one.message.id.cmp(&other.message.id));
         for request in lost {
             self.fail(request, RequestFailure::Failed, reason);
         }

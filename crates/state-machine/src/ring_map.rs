@@ -109,7 +109,7 @@ impl<K: Ord, V> RingMap<K, V> {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_sorted::SortedMap;
+    use std::collections::BTreeMap;
 
     use super::*;
     use crate::rng::Rng;
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn behaves_like_a_sorted_map() {
         let mut ring = RingMap::default();
-        let mut tree = SortedMap::new();
+        let mut tree = BTreeMap::new();
         let mut rng = Rng::new(1);
         for value in 0..20_000 {
             let key = rng.next() % 12;

@@ -2,14 +2,14 @@
 //!
 //! The buffer is bounded, because the executor lets a run print at most 256 KiB beyond the acknowledged output.
 
-use std::collections::VecDeque;
 
-use mutirao_sorted::SortedMap;
+use std::collections::{VecDeque, BTreeMap};
+
 use mutirao_wire::{Attempt, JobOutput, OutputTaken};
 
 /// The unacknowledged output chunks of each attempt, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct UnackedOutput(SortedMap<Attempt, VecDeque<JobOutput>>);
+pub struct UnackedOutput(BTreeMap<Attempt, VecDeque<JobOutput>>);
 
 impl UnackedOutput {
     /// Buffers a chunk of output. Does nothing if the master does not acknowledge output.

@@ -4,10 +4,10 @@
 //! No job depends on this file, so problems with it never stop a node. A corrupt file is renamed. An unreadable file,
 //! or one in a newer format, is left untouched, and this process then stores no credit.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::ServerId;
 use mutirao_wire::credit::CreditTotals;
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ pub(super) const FILE: &str = "favours.json";
 #[derive(Debug, Serialize, Deserialize)]
 struct CreditFile {
     /// The totals, by the id of the other master.
-    peers: SortedMap<String, StoredCredit>,
+    peers: BTreeMap<String, StoredCredit>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

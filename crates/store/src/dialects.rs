@@ -1,9 +1,9 @@
 //! Caches the protocol dialect of each peer in `dialects.json`. If the file is lost, one exchange of messages with each
 //! peer detects its dialect again.
 
+use std::collections::BTreeMap;
 use std::io;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::{Address, Dialect, DialectMemory};
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +13,7 @@ use super::{DataDir, StateDir};
 pub(super) const DIALECTS: &str = "dialects.json";
 
 /// Maps peer addresses to dialect names.
-pub(super) type DialectSnapshot = SortedMap<String, String>;
+pub(super) type DialectSnapshot = BTreeMap<String, String>;
 
 #[derive(Serialize, Deserialize)]
 struct DialectsFile {

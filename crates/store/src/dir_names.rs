@@ -10,11 +10,11 @@
 //! with each container and DHCP lease. They are still part of the name to tell apart nodes that have the same port
 //! and base directory.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use mutirao_sorted::{SliceOrder, SortedSet};
 use uuid::Uuid;
 
 use super::identity::IDENTITY;
@@ -78,8 +78,8 @@ fn find_dirs(base: &Path, fits: impl Fn(&str) -> bool) -> Vec<PathBuf> {
         .map(|entry| entry.path())
         .filter(|path| holds_state(path))
         .collect();
-    paths.order();
-    let mut seen = SortedSet::new();
+    paths.sort();
+    let mut seen = BTreeSet::new();
     paths.retain(|path| seen.insert(path.canonicalize().unwrap_or_else(|_| path.clone())));
     paths
 }

@@ -10,7 +10,7 @@
 //! With encryption, each of the three names is replaced by a keyed hash, and the real names are stored inside the file;
 //! see `encryption::content`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, BTreeMap};
 use std::fs;
 use std::io::{self, ErrorKind, Read, Seek};
 use std::path::{Path, PathBuf};
@@ -18,7 +18,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use mutirao_os::{create_dir, create_scratch_dir, sync_dir};
-use mutirao_sorted::SortedMap;
 use mutirao_wire::doctor::DISK_LOW_BYTES;
 use mutirao_wire::files::{FolderListing, HOLD, MAX_FILES};
 use mutirao_wire::stable_text::format_stable;
@@ -63,9 +62,9 @@ pub struct FileStore {
     pub max_bytes: u64,
     syncs: bool,
     /// The active uploads, each with the number of announced bytes that remain to be written.
-    uploads: Mutex<SortedMap<PathBuf, u64>>,
+    uploads: Mutex<BTreeMap<PathBuf, u64>>,
     /// For each large set's directory, the on-disk `FOLDER.NAME` stems of all files that may exist.
-    indexes: Mutex<SortedMap<PathBuf, BTreeSet<String>>>,
+    indexes: Mutex<BTreeMap<PathBuf, BTreeSet<String>>>,
     /// The directory of the set that got the latest file, and its syncs.
     latest_dir: Mutex<(PathBuf, Arc<SharedSync>)>,
 }
@@ -104,11 +103,11 @@ impl FileStore {
         }
     }
 
-    fn uploads(&self) -> MutexGuard<'_, SortedMap<PathBuf, u64>> {
+    fn uploads(&self) -> MutexGuard<'_, BTreeMap<PathBuf, u64>> {
         self.uploads.lock().expect("no holder of this lock panics")
     }
 
-    fn indexes(&self) -> MutexGuard<'_, SortedMap<PathBuf, BTreeSet<String>>> {
+    fn indexes(&self) -> MutexGuard<'_, BTreeMap<PathBuf, BTreeSet<String>>> {
         self.indexes.lock().expect("no holder of this lock panics")
     }
 

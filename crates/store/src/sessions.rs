@@ -12,7 +12,6 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use mutirao_sorted::SliceOrder;
 use ring::digest::{SHA256, digest};
 
 use crate::DataDir;
@@ -41,7 +40,7 @@ pub fn begin(dir: &DataDir) -> io::Result<(u64, Vec<u64>)> {
         let count = name.strip_prefix(PREFIX).and_then(|rest| rest.split_once('-')?.0.parse::<u64>().ok());
         files.extend(count.map(|count| (count, entry.path())));
     }
-    files.order_by(|one, other| other.cmp(one));
+    files.sort_by(|one, other| other.cmp(one));
     let count = files.first().map_or(0, |(count, _)| count.saturating_add(1));
     let own = dir.join(&format!("{PREFIX}{count}-{}", uuid::Uuid::new_v4().simple()));
     File::create(&own)?;

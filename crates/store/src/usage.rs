@@ -2,10 +2,10 @@
 //!
 //! No job depends on this file, so problems with it never stop a node.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use mutirao_queue::history::usage::{Amounts, RunJob, StoredUsage, UsageState, UsageTotals, Watermark};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::accounting::AccountKind;
 use mutirao_wire::{JobId, ServerId};
@@ -26,7 +26,7 @@ struct UsageFile {
     totals: Vec<(u32, String, String, [u64; 5])>,
     /// Job, worker, and the fields of [`Watermark`].
     watermarks: Vec<(StoredJobKey, String, i64, u32, u32)>,
-    lenders: SortedMap<String, String>,
+    lenders: BTreeMap<String, String>,
     uncounted: Vec<(u64, u64)>,
 }
 

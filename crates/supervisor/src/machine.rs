@@ -1,5 +1,6 @@
 //! This machine's role in its lab, the options set by its owner, and the node command lines derived from them.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
@@ -12,7 +13,6 @@ use mutirao_lab::profile::MAX_ADDRESSES;
 use mutirao_lab::renewal::current_profile;
 use mutirao_lab::roster::{MemberRole, parse_name};
 use mutirao_process::sandbox::SandboxSupport;
-use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_transport::tls::server_name;
 use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::{Address, Host};
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::credential_options::{master_options, worker_options};
 
 /// Option values, keyed by long option name.
-pub type OptionValues = SortedMap<String, Vec<String>>;
+pub type OptionValues = BTreeMap<String, Vec<String>>;
 
 const MASTER_DEFAULTS: [(&str, &str); 3] = [("host", "0.0.0.0"), ("job-timeout", "none"), ("keep-for", "30d")];
 
@@ -58,7 +58,7 @@ pub struct MachineConfig {
     pub program: PathBuf,
     pub build: String,
     /// Environment variables captured from the terminal, which the nodes would otherwise lack after a reboot.
-    pub environment: SortedMap<String, String>,
+    pub environment: BTreeMap<String, String>,
     /// The names of the variables given with `--env`. `variable_edits` counts how many times the owner has changed
     /// them.
     #[serde(default)]
@@ -310,6 +310,6 @@ pub(crate) fn interfaces(with_ipv6: bool) -> Vec<IpAddr> {
         IpAddr::V4(ip) => !ip.is_loopback(),
         IpAddr::V6(ip) => with_ipv6 && !ip.is_loopback() && !ip.is_unicast_link_local(),
     });
-    found.order_by_key(|entry| *entry);
+    found.sort_by_key(|entry| *entry);
     found.into_iter().map(|(_, ip)| ip).collect()
 }

@@ -8,7 +8,6 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::ServerId;
 use mutirao_wire::time::Time;
 
@@ -121,7 +120,7 @@ impl TransferAdmission {
             last_progress: Time::ZERO,
             window_bytes: 0,
         });
-        self.transfers.order_by_key(|it| (it.to.is_neighbour, it.queued_at, it.id));
+        self.transfers.sort_by_key(|it| (it.to.is_neighbour, it.queued_at, it.id));
         self.tick(now);
         self.next_id
     }
@@ -260,7 +259,7 @@ mod tests {
             let now = Time::ZERO + Duration::from_millis(10) * step;
             let running = admission.running();
             let mut running = Vec::from_iter(running.map(|it| (transfers[it.id as usize - 1].1, it.id, it.left)));
-            running.order_by_key(|it| it.0);
+            running.sort_by_key(|it| it.0);
             let mut free = 1_000_000;
             for (nth, (rate, id, left)) in running.iter().enumerate() {
                 let bytes = (rate * 10_000).min(free / (running.len() - nth) as u64);

@@ -7,6 +7,7 @@
 //!
 //! A *ticket* is a signed, expiring permission to access one set.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::mem;
 use std::path::PathBuf;
@@ -17,7 +18,6 @@ use crossbeam_channel::Receiver;
 use mutirao_auth::nonce;
 use mutirao_files::sets::RemoteFolder;
 use mutirao_files::worker::Checkout;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::processes::ProcessLaunch;
 use mutirao_store::files::FileStore;
 use mutirao_wire::apps::AppOrders;
@@ -44,10 +44,10 @@ const NO_FOLDER: &str = "-.";
 #[derive(Default)]
 pub(crate) struct AppFiles {
     /// On a master: the sets that are in use or were used recently.
-    sets: SortedMap<SetName, AppSetState>,
+    sets: BTreeMap<SetName, AppSetState>,
     is_fetching: bool,
     /// On a worker: the directories of instances, by their fencing tokens.
-    instance_dirs: SortedMap<u64, Checkout>,
+    instance_dirs: BTreeMap<u64, Checkout>,
 }
 
 #[derive(Default)]

@@ -3,12 +3,12 @@
 //! The queue and the loans release a stopped attempt immediately, so the upload does not occupy a slot. Only a client
 //! that requests the outputs waits, until the worker finishes or times out.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
 use mutirao_files::link::LinkRequest;
 use mutirao_files::store::Folder;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::files::{attempt_of, folder_of};
 use mutirao_wire::time::Time;
@@ -22,7 +22,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The stopped attempts that may still upload files, each with its deadline and the link on which it was stopped.
 #[derive(Default)]
-pub(crate) struct StoppedAttempts(SortedMap<Attempt, (Time, Option<LinkId>)>);
+pub(crate) struct StoppedAttempts(BTreeMap<Attempt, (Time, Option<LinkId>)>);
 
 impl StoppedAttempts {
     /// Extends the deadlines of all attempts on the same link while one attempt's files arrive, because the others'

@@ -4,6 +4,7 @@
 //! wait until the earlier one has reported that it saves nothing more, or has timed out. The queue, the farm and loans
 //! can therefore forget a stopped attempt immediately, and a lender has its slot back without waiting for an upload.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
@@ -11,7 +12,6 @@ use mutirao_core::FileEvent;
 use mutirao_files::link::LinkRequest;
 use mutirao_files::store::Folder;
 use mutirao_files::{Object, refused};
-use mutirao_sorted::SortedMap;
 use mutirao_wire::checkpoint::{folder_of, series_of};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobId, JobStatus, quote};
@@ -43,7 +43,7 @@ struct CheckpointSaver {
 
 /// The attempts that may still save a checkpoint, by job.
 #[derive(Default)]
-pub(crate) struct CheckpointSavers(SortedMap<JobId, CheckpointSaver>);
+pub(crate) struct CheckpointSavers(BTreeMap<JobId, CheckpointSaver>);
 
 impl CheckpointSavers {
     /// Records that an attempt was assigned. If this is not the job's first attempt and the job is not tracked yet,

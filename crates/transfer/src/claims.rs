@@ -5,10 +5,10 @@
 //! its set, and the claim lasts a little longer than the transfer. If the set is already being deleted, the transfer
 //! waits for that, and finds it empty.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 
 /// How long a claim outlasts its transfer, to give the job time to arrive.
@@ -22,9 +22,9 @@ struct SetClaim {
 
 #[derive(Default)]
 pub(crate) struct SetClaims {
-    claims: SortedMap<String, SetClaim>,
+    claims: BTreeMap<String, SetClaim>,
     /// The sets being deleted, each with a channel that is closed when the deletion finishes.
-    deleting: SortedMap<String, Receiver<()>>,
+    deleting: BTreeMap<String, Receiver<()>>,
 }
 
 impl SetClaims {

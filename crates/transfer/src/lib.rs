@@ -63,7 +63,7 @@ mod transfer_token;
 mod variables;
 mod worker;
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashSet, VecDeque, BTreeMap};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -81,7 +81,6 @@ use mutirao_files::store::{ObjectPin, ObjectStore};
 use mutirao_files::worker::SpareCheckouts;
 use mutirao_files::{MemoCache, Object};
 use mutirao_service::setup::SetupCache;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::{Config, FilePush, RunId};
 use mutirao_store::files::{DATASETS, FILES, FileStore, SETUPS, WORK};
@@ -226,7 +225,7 @@ pub struct TransferState {
     active_pushes: usize,
     pushes: VecDeque<FilePush>,
     /// The link pools for the masters to which this node connects for files.
-    pools: SortedMap<Address, Arc<LinkPool>>,
+    pools: BTreeMap<Address, Arc<LinkPool>>,
     relays: relay::RelayLinks,
     /// The sets that the next sweep deletes, unless they are in use then.
     released: Vec<ServiceName>,
@@ -235,12 +234,12 @@ pub struct TransferState {
     search_at: Time,
     trim_at: Time,
     is_trimming: bool,
-    runs: SortedMap<RunId, worker::FileRunEntry>,
+    runs: BTreeMap<RunId, worker::FileRunEntry>,
     prefetching: usize,
     savers: checkpoints::CheckpointSavers,
     stopped: cancelled::StoppedAttempts,
     /// On a master: the idle links that its workers keep open for `LOOK` requests.
-    worker_links: SortedMap<ServerId, Arc<LinkPool>>,
+    worker_links: BTreeMap<ServerId, Arc<LinkPool>>,
     /// On a worker: the masters to which a thread keeps an idle connection open, so that they can send `LOOK` requests
     /// to read a running job's directory.
     parked_at: Vec<Address>,
@@ -349,7 +348,7 @@ impl TransferState {
             active_requests: 0,
             active_pushes: 0,
             pushes: VecDeque::new(),
-            pools: SortedMap::new(),
+            pools: BTreeMap::new(),
             relays: relay::RelayLinks::default(),
             released: Vec::new(),
             claims: claims::SetClaims::default(),
@@ -361,11 +360,11 @@ impl TransferState {
             },
             trim_at: if has_files { Time::ZERO } else { Time::FAR },
             is_trimming: false,
-            runs: SortedMap::new(),
+            runs: BTreeMap::new(),
             prefetching: 0,
             savers: checkpoints::CheckpointSavers::default(),
             stopped: cancelled::StoppedAttempts::default(),
-            worker_links: SortedMap::new(),
+            worker_links: BTreeMap::new(),
             parked_at: Vec::new(),
             grace_policy: settings.grace_policy,
             saving: 0,

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use mutirao_core::{FileEvent, Input, InputContent};
 use mutirao_files::{LARGE_BYTES, Object};
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::files::INPUTS;
 use mutirao_wire::{Attempt, JobId};
 
@@ -31,7 +30,7 @@ fn content_of(object: &Object) -> InputContent {
 /// Summarises a tree as its largest files, plus one combined entry for the rest.
 fn summarise(objects: &HashSet<Object>) -> Vec<InputContent> {
     let mut all = Vec::from_iter(objects.iter().filter(|object| object.size >= LARGE_BYTES).map(content_of));
-    all.order_by_key(|content| (u64::MAX - content.bytes, content.id));
+    all.sort_by_key(|content| (u64::MAX - content.bytes, content.id));
     all.truncate(MAX_TRACKED);
     let others = objects.iter().map(content_of).filter(|content| !all.contains(content));
     let rest = others.reduce(|sum, it| InputContent { id: sum.id ^ it.id, bytes: sum.bytes.saturating_add(it.bytes) });

@@ -9,6 +9,7 @@
 //! port is enough. If that is the borrower, it *parks* links at the lender and serves them. Each lab also keeps its own
 //! certificate authority, and an input crosses between labs once.
 
+use std::collections::BTreeMap;
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex};
@@ -21,7 +22,6 @@ use mutirao_files::link::{
 };
 use mutirao_files::store::AccessScope;
 use mutirao_os::locked;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_transport::Certificates;
 use mutirao_wire::time::{Backoff, Time};
@@ -65,10 +65,10 @@ struct ParkingThreads {
 #[derive(Default)]
 pub(crate) struct RelayLinks {
     /// As a lender: the link pool of each borrower.
-    pools: SortedMap<ServerId, Arc<LinkPool>>,
+    pools: BTreeMap<ServerId, Arc<LinkPool>>,
     /// As a borrower: the threads that keep idle file transfer links open to each lender, by the lender's slot-lending
     /// link.
-    parking_threads: SortedMap<LinkId, Arc<Mutex<ParkingThreads>>>,
+    parking_threads: BTreeMap<LinkId, Arc<Mutex<ParkingThreads>>>,
     pub(crate) review_at: Time,
     busy_until: Time,
 }
@@ -119,7 +119,7 @@ impl Transfers<'_> {
             Arc::strong_count(pool) > 1 || slots.routes_to_borrowers().any(|route| route.partner == borrower)
         });
         let max_links = if self.now < relays.busy_until { MAX_LINKS } else { 1 };
-        let mut wanted = SortedMap::new();
+        let mut wanted = BTreeMap::new();
         for route in slots.routes_to_lenders() {
             let running = route.running.max(self.files.savers.count_via(route.partner.as_str()))
                 + self.files.stopped.count_via(route.link, self.now);

@@ -5,14 +5,13 @@
 //! no job uses yet. A *displaced* result is one that an update has removed from its batch, and that a later update may
 //! restore.
 
-use std::collections::HashSet;
+use std::collections::{HashSet, BTreeMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, mem};
 
 use mutirao_core::FileEvent;
 use mutirao_files::store::EvictResultsFn;
-use mutirao_sorted::SortedMap;
 use mutirao_store::files::FileStore;
 use mutirao_wire::files::parent_of;
 use mutirao_wire::time::Time;
@@ -94,7 +93,7 @@ impl Transfers<'_> {
             let released = released.into_iter().filter(|set| shared.sets.has_set(set)).map(|set| (set, false));
             Ok((released.chain(idle).collect(), has_records))
         };
-        self.spawn_blocking(find, move |transfers, found: io::Result<(SortedMap<String, bool>, bool)>| {
+        self.spawn_blocking(find, move |transfers, found: io::Result<(BTreeMap<String, bool>, bool)>| {
             let (mut unused, has_records) = found.unwrap_or_default();
             if has_records {
                 transfers.files.trim_soon(transfers.now + TRIM_AFTER_RELEASE);

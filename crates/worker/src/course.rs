@@ -12,13 +12,13 @@
 //!
 //! Only one request is in flight at a time, and it is sent up to three times. The node answers the master's heartbeats.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_loans::course::{
     CourseSettings, DialectProbes, EnvelopeStamper, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_SENDS, REQUEST_TIMEOUT,
     TASK_TIMEOUT,
 };
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::course_state::CourseWorkerState;
 use mutirao_state_machine::{LogLevel, Run, StateMachine};
 use mutirao_wire::course::{Assignment, Envelope, Loan, Master, Party, Payload, Range, SUM_RANGE, TaskResult};
@@ -46,7 +46,7 @@ pub(super) struct CourseClient {
     settings: CourseSettings,
     pub(super) stamper: EnvelopeStamper,
     /// Masters that have identified themselves.
-    known_masters: SortedMap<Address, Master>,
+    known_masters: BTreeMap<Address, Master>,
     /// Tracks the probes that detect whether a master speaks generation 2026/2. `None` until `init_course` is called;
     /// no master is probed before that.
     pub(super) dialect_probes: Option<DialectProbes>,
@@ -77,7 +77,7 @@ impl CourseClient {
         CourseClient {
             settings: CourseSettings::default(),
             stamper: EnvelopeStamper::new(seed),
-            known_masters: SortedMap::new(),
+            known_masters: BTreeMap::new(),
             dialect_probes: None,
             stored_state: CourseWorkerState::default(),
             loan: None,

@@ -1,10 +1,10 @@
 //! Master discovery: broadcasts a query, collects answers for three seconds, and elects the master whose name sorts
 //! first.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::rng::Rng;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Host, MasterOffer};
@@ -43,7 +43,7 @@ enum DiscoveryState {
         asked: bool,
         resend_at: Option<Time>,
         until: Time,
-        found: SortedMap<String, DiscoveredMaster>,
+        found: BTreeMap<String, DiscoveredMaster>,
     },
     BackingOff {
         until: Time,
@@ -84,7 +84,7 @@ impl MasterDiscovery {
         }
         let resend_at = Some(now + RESEND_DELAY);
         let until = now + COLLECT_WINDOW;
-        self.state = DiscoveryState::Collecting { asked: false, resend_at, until, found: SortedMap::new() };
+        self.state = DiscoveryState::Collecting { asked: false, resend_at, until, found: BTreeMap::new() };
     }
 
     /// Excludes an unreachable master from the next election. Otherwise a master whose name sorts first but whose TCP
@@ -154,7 +154,7 @@ impl MasterDiscovery {
         }
     }
 
-    fn elect(&mut self, found: SortedMap<String, DiscoveredMaster>, now: Time, rng: &mut Rng) -> DiscoveryStep {
+    fn elect(&mut self, found: BTreeMap<String, DiscoveredMaster>, now: Time, rng: &mut Rng) -> DiscoveryStep {
         let skipped = self.skipped.take();
         let other = found.iter().find(|(name, _)| Some(*name) != skipped.as_ref());
         let Some((name, master)) = other.or_else(|| found.first_key_value()) else {

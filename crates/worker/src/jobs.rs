@@ -13,11 +13,10 @@
 //! A stopped run is removed immediately. Run ids are never reused, so the executor's later report of its end is simply
 //! ignored.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::refusals::{NO_ROOM, SLOTS_BUSY, UNACKNOWLEDGED};
 use mutirao_state_machine::unacked_output::UnackedOutput;
@@ -118,16 +117,16 @@ pub(super) struct WorkerJobs {
     pub(super) slots: u32,
     /// The highest slot count that the worker has had. Running jobs continue when the count is lowered.
     pub(super) peak_slots: u32,
-    held: SortedMap<Attempt, HeldAttempt>,
+    held: BTreeMap<Attempt, HeldAttempt>,
     /// The running attempts by run.
-    runs: SortedMap<RunId, Attempt>,
+    runs: BTreeMap<RunId, Attempt>,
     /// The runs that are still uploading their outputs, but have released their slots for the next job.
-    delivering: SortedSet<RunId>,
+    delivering: BTreeSet<RunId>,
     /// The runs that are guests (other masters' jobs). A stopped guest keeps its entry until it has ended.
-    pub(super) guests: SortedMap<RunId, GuestKind>,
+    pub(super) guests: BTreeMap<RunId, GuestKind>,
     /// The failure causes of runs whose end has not been reported yet.
-    pub(super) causes: SortedMap<RunId, Cause>,
-    calls: SortedMap<RunId, RunningCall>,
+    pub(super) causes: BTreeMap<RunId, Cause>,
+    calls: BTreeMap<RunId, RunningCall>,
     task: Option<HeldAttempt>,
     pub(super) reservations: ResourceReservations,
     /// The output of held attempts that has not been acknowledged yet.
@@ -138,7 +137,7 @@ pub(super) struct WorkerJobs {
     stashed: VecDeque<(ServerId, Vec<RunReport>)>,
     pub(super) grace_policy: GracePolicy,
     /// When each held attempt was accepted. Tracked only in a lab.
-    started_at: SortedMap<Attempt, Time>,
+    started_at: BTreeMap<Attempt, Time>,
     /// The number of bytes that the list of `held` attempts takes in an ALIVE message.
     listed_bytes: usize,
     pub(super) next_run: u64,
@@ -150,19 +149,19 @@ impl WorkerJobs {
             worker_id,
             slots,
             peak_slots: slots,
-            held: SortedMap::new(),
-            runs: SortedMap::new(),
-            delivering: SortedSet::new(),
-            guests: SortedMap::new(),
-            causes: SortedMap::new(),
-            calls: SortedMap::new(),
+            held: BTreeMap::new(),
+            runs: BTreeMap::new(),
+            delivering: BTreeSet::new(),
+            guests: BTreeMap::new(),
+            causes: BTreeMap::new(),
+            calls: BTreeMap::new(),
             task: None,
             reservations: ResourceReservations::default(),
             unacked_output: UnackedOutput::default(),
             retired: VecDeque::new(),
             stashed: VecDeque::new(),
             grace_policy: GracePolicy::Strict,
-            started_at: SortedMap::new(),
+            started_at: BTreeMap::new(),
             listed_bytes: 0,
             next_run: 0,
         }

@@ -11,10 +11,10 @@
 //! The master decides which jobs fit in the remaining time, because only it knows whether a job's time limit was set
 //! explicitly.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_conventions::time_limits::{max_stop_time, time_for_jobs};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::refusals::DRAINING;
 use mutirao_state_machine::{LogLevel, Outcome, Output, RunId};
 use mutirao_wire::JobOrder;
@@ -79,7 +79,7 @@ pub(super) struct LifetimeState {
     pub(super) last_failure: Option<String>,
     idle_since: Option<Time>,
     has_apps: bool,
-    pub(super) runs: SortedMap<RunId, RunTiming>,
+    pub(super) runs: BTreeMap<RunId, RunTiming>,
     /// The outcomes of finished runs, each held back until the given time in case it was caused by Slurm's stop signal,
     /// which the worker may not have received yet.
     unconfirmed: Vec<(Time, RunId, Outcome)>,

@@ -5,9 +5,9 @@
 //! has answered, because the current master's jobs are stopped when another master accepts the worker. The majority may
 //! also be missing only because the other masters are down.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;
 use mutirao_wire::time::{Backoff, Time};
 
@@ -21,7 +21,7 @@ const FAILOVER_DELAY: Backoff = Backoff::new(Duration::from_secs(1), Duration::f
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct MinorityFailover {
     /// The monitored masters, each with the time since which it has been answering.
-    others: SortedMap<Address, Option<Time>>,
+    others: BTreeMap<Address, Option<Time>>,
     /// The number of failovers since a majority last answered.
     moves: u32,
 }

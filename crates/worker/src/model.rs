@@ -10,10 +10,9 @@
 //! - After each step, times, failure counters and link ids are set to fixed values. This keeps the number of states
 //!   finite.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::worker_timing::lost_after;
@@ -87,8 +86,8 @@ struct WorkerModelState {
     masters: Vec<Vec<ModelJobState>>,
     links: Vec<ModelSessionLink>,
     /// The running jobs, each with its master. A stopped one ends at once.
-    runs: SortedMap<RunId, usize>,
-    started: SortedSet<Attempt>,
+    runs: BTreeMap<RunId, usize>,
+    started: BTreeSet<Attempt>,
     started_twice: bool,
     /// The master whose welcome the worker has read last.
     welcomed_by: Option<usize>,
@@ -150,8 +149,8 @@ impl WorkerModelState {
             worker: WorkerMachine::new(config, me, "w".to_owned(), INTERVAL, TIMEOUT, 0, NOW),
             masters: vec![vec![ModelJobState::Queued(1); 2], vec![ModelJobState::Queued(1)]],
             links: Vec::new(),
-            runs: SortedMap::new(),
-            started: SortedSet::new(),
+            runs: BTreeMap::new(),
+            started: BTreeSet::new(),
             started_twice: false,
             welcomed_by: None,
             served_two_masters: false,

@@ -11,10 +11,10 @@
 //! them. The worker subtracts the instances' resources before it reports its own, so masters and lenders need not
 //! account for instances.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::free_gpus::{FreeGpus, GpuSet};
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_state_machine::{Run, RunId};
@@ -56,18 +56,18 @@ pub(super) struct ResourceReservations {
     /// When the waiting runs are next reported to the master.
     pub(super) wait_report_due: Option<Time>,
     /// The reservation of each run. Running jobs without needs have none.
-    runs: SortedMap<RunId, RunReservation>,
+    runs: BTreeMap<RunId, RunReservation>,
     /// The user of each run, if the master named one. A stopped run keeps its entry until it has ended.
-    pub(super) users: SortedMap<RunId, String>,
+    pub(super) users: BTreeMap<RunId, String>,
     /// The runs with the lowest priority, each with the grant to use if it has no needs.
-    pub(super) low_priority: SortedMap<RunId, Arc<ResourceGrant>>,
+    pub(super) low_priority: BTreeMap<RunId, Arc<ResourceGrant>>,
     /// Keeps alive the original grants of runs whose memory was raised. The executor has only a weak reference until a
     /// run starts.
-    replaced: SortedMap<RunId, Arc<ResourceGrant>>,
+    replaced: BTreeMap<RunId, Arc<ResourceGrant>>,
     /// Raised time limits that have not been passed to the executor yet.
-    raised: SortedMap<RunId, Duration>,
+    raised: BTreeMap<RunId, Duration>,
     /// The app instances with needs, by fencing token, each with its grant unless it is still waiting.
-    instances: SortedMap<u64, (Needs, Option<Arc<ResourceGrant>>)>,
+    instances: BTreeMap<u64, (Needs, Option<Arc<ResourceGrant>>)>,
 }
 
 impl ResourceReservations {
@@ -188,7 +188,7 @@ impl ResourceReservations {
     }
 
     /// Reserves resources for exactly these instances. Returns whether the set has changed.
-    pub(super) fn set_instances(&mut self, wanted: &SortedMap<u64, Needs>) -> bool {
+    pub(super) fn set_instances(&mut self, wanted: &BTreeMap<u64, Needs>) -> bool {
         let is_change = !self.instances.keys().eq(wanted.keys());
         self.instances.retain(|fencing_token, _| wanted.contains_key(fencing_token));
         for (fencing_token, needs) in wanted.iter() {
@@ -371,7 +371,7 @@ impl WorkerMachine {
     /// that are no longer waiting for resources.
     pub fn reserve_for_instances(
         &mut self,
-        wanted: &SortedMap<u64, Needs>,
+        wanted: &BTreeMap<u64, Needs>,
         now: Time,
     ) -> Vec<(u64, Arc<ResourceGrant>)> {
         if self.jobs.reservations.set_instances(wanted) {

@@ -4,9 +4,9 @@
 //! A waiting successor is not held: it reserves nothing, is not listed in ALIVE, and is forgotten with its link. It is
 //! admitted like any other job when it starts, so it cannot overcommit the worker.
 
-use std::collections::VecDeque;
 
-use mutirao_sorted::SortedMap;
+use std::collections::{VecDeque, BTreeMap};
+
 use mutirao_state_machine::{LinkId, RunId};
 use mutirao_wire::needs::AttemptNeeds;
 use mutirao_wire::series::{MAX_DEPTH, SeriesStep, SlotReport};
@@ -23,7 +23,7 @@ pub(super) struct Successors {
     /// Oldest first, each with the announcement that has its series.
     waiting: VecDeque<(Box<AttemptNeeds>, JobOrder)>,
     /// The series of each run that can pass its slot on.
-    members: SortedMap<RunId, u64>,
+    members: BTreeMap<RunId, u64>,
 }
 
 impl Successors {

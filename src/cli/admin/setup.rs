@@ -11,6 +11,7 @@
 //! `DIR/replaced-N`; this never includes the secret, the CA or the configurations. Extra CAs in a machine's `ca.pem`
 //! are kept, and the report lists every other file whose edits are lost.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,7 +23,6 @@ use mutirao_cli_support::option_types::{AdvertiseArg, whole_number};
 use mutirao_cli_support::{CliResult, ProgramName};
 use mutirao_lab::certificates::{new_key, write_new};
 use mutirao_lab::keys::ClusterKeys;
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_supervisor::credential_options::{master_options, worker_options};
 use mutirao_transport::Certificates;
 use mutirao_transport::tls::server_name;
@@ -99,13 +99,13 @@ const ROLES: [(SetupRole, &str); 3] =
 
 struct SetupMachine {
     address: Address,
-    roles: SortedSet<SetupRole>,
+    roles: BTreeSet<SetupRole>,
     /// Whether the machine is named on the command line.
     is_named: bool,
 }
 
 /// The cluster's machines, keyed by the name of their directory.
-type Machines = SortedMap<String, SetupMachine>;
+type Machines = BTreeMap<String, SetupMachine>;
 
 impl SetupArgs {
     /// Generates any missing files, and returns installation instructions.
@@ -148,7 +148,7 @@ impl SetupArgs {
             let address = Address { host: host.clone(), port: port.unwrap_or(9101) };
             // Avoid colons, which `scp` would interpret as the end of a host name.
             let name = format!("mutirao-{host}").replace(':', "_");
-            let new = SetupMachine { address: address.clone(), roles: SortedSet::new(), is_named: true };
+            let new = SetupMachine { address: address.clone(), roles: BTreeSet::new(), is_named: true };
             let machine = machines.entry(name).or_insert(new);
             if port.is_some() && role == SetupRole::Proxy {
                 Err(format!("--proxy {address}: expected no port; set the proxy's port in mutirao-proxy.env"))?;

@@ -1,15 +1,15 @@
 //! Parses `--env-file` files like the dotenv libraries, but without variable expansion. Errors never include the file's
 //! content, which may be secret.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
 
 pub(super) fn is_valid_variable_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 /// Parses the variables in a file. If a name is repeated, the last value wins.
-pub(super) fn parse(text: &str) -> Result<SortedMap<String, String>, String> {
-    let mut variables = SortedMap::new();
+pub(super) fn parse(text: &str) -> Result<BTreeMap<String, String>, String> {
+    let mut variables = BTreeMap::new();
     let mut lines = text.lines().zip(1..);
     while let Some((line, number)) = lines.next() {
         let line = line.trim_start();

@@ -1,5 +1,6 @@
 //! `node app logs`: prints an app's output without duplicates, and marks each gap with the number of missing lines.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -8,7 +9,6 @@ use clap::Args;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{CONSENSUS_TIMEOUT, question};
-use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{AppLines, AppLogs, LogLine};
 use mutirao_wire::text::one_line;
 use mutirao_wire::{AppName, Body};
@@ -56,14 +56,14 @@ pub(super) struct AppLogReader {
     query: AppLogs,
     /// The `SEQ` and `NTH` of the last line seen, by session and instance index. They are used to skip lines that a new
     /// leader repeats.
-    seen: SortedMap<(u64, u32), (u64, u64)>,
+    seen: BTreeMap<(u64, u32), (u64, u64)>,
     /// Whether lines are shown as JSON.
     json: bool,
 }
 
 impl AppLogReader {
     pub(super) fn new(name: &AppName) -> AppLogReader {
-        AppLogReader { query: AppLogs { name: name.clone(), term: 0, through: 0 }, seen: SortedMap::new(), json: false }
+        AppLogReader { query: AppLogs { name: name.clone(), term: 0, through: 0 }, seen: BTreeMap::new(), json: false }
     }
 
     /// Fetches the next page, and moves its lines to `shown`, each with its instance index.

@@ -1,5 +1,6 @@
 //! The settings of an app, from the command line or from a file.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,7 +10,6 @@ use mutirao_batch::fields::parse_memory;
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::files::apps::AppArchive;
 use mutirao_os::PROGRAM;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{Declaration, Environment, MAX_APP_NAME, MAX_INSTANCES, MAX_SPEC_BYTES};
 use mutirao_wire::{AppName, LEASE_TTL, MAX_SLOTS, Needs, text};
 use serde::Deserialize;
@@ -39,7 +39,7 @@ pub(crate) struct AppSettingsArgs {
     env_file: Option<PathBuf>,
 
     #[arg(skip)]
-    env: SortedMap<String, String>,
+    env: BTreeMap<String, String>,
 
     /// Send this file or directory to the workers, such as the program itself; can be repeated. Each instance runs in a
     /// directory with a copy [default: none]
@@ -122,7 +122,7 @@ impl AppSettingsArgs {
             }
             _ => Ok(duration.map(|duration| duration.0)),
         };
-        let mut variables = SortedMap::new();
+        let mut variables = BTreeMap::new();
         if let Some(file) = &self.env_file {
             let file = std::path::absolute(base.join(file)).unwrap_or_else(|_| file.clone());
             let read = read(&file).and_then(|text| dotenv::parse(&text));
@@ -190,7 +190,7 @@ pub(super) fn read_apps(file: &Path) -> Result<Vec<PreparedApp>, String> {
     #[serde(deny_unknown_fields)]
     struct AppsFile {
         #[serde(alias = "services")]
-        apps: SortedMap<String, AppSettingsArgs>,
+        apps: BTreeMap<String, AppSettingsArgs>,
     }
     let text = read(file)?;
     let declared: AppsFile = toml::from_str(&text).map_err(|error| toml_error::without_values(error, &text))?;

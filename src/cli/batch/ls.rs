@@ -1,11 +1,11 @@
 //! `node batch ls`: the batches of all masters, each with its progress and its size.
 
+
 use std::collections::BTreeMap;
 
 use mutirao_cli_support::CliResult;
 use mutirao_client::batches::{BatchSummary, MasterBatches};
 use mutirao_os::PROGRAM;
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::batch::BatchQuery;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{BatchName, BatchView, Body, quote};
@@ -62,7 +62,7 @@ pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> CliResult {
         }
         batches.iter().filter_map(throttle_note).for_each(|note| eprintln!("note: {note}"));
         own().filter_map(BatchView::warning).for_each(|warning| eprintln!("{warning}"));
-        batches.order_by_key(|batch| std::cmp::Reverse(batch.age));
+        batches.sort_by_key(|batch| std::cmp::Reverse(batch.age));
         let rows: Vec<_> = batches.iter().map(row).collect();
         grid_with_optional(&BATCHES, &[("OWNER", has_owners)], &rows, style.viewport()).join("\n")
     };

@@ -2,7 +2,6 @@
 //! lists them first. Commands are identified by their path, such as `job ls`.
 
 use clap::{Arg, Command};
-use mutirao_sorted::SliceOrder;
 
 const TABLE: &str = include_str!("common_options.txt");
 
@@ -33,7 +32,7 @@ pub(super) fn for_command<'a>(path: &str, command: &'a Command) -> Vec<(&'a Arg,
         }
     };
     let mut options: Vec<&Arg> = command.get_arguments().filter(|arg| !arg.is_positional() && is_common(arg)).collect();
-    options.order_by_key(|option| position(&listed, option));
+    options.sort_by_key(|option| position(&listed, option));
     let summary = |arg| position(&listed, arg).map(|index| listed[index].1).filter(|summary| !summary.is_empty());
     command.get_positionals().chain(options).filter(|arg| !arg.is_hide_set()).map(|arg| (arg, summary(arg))).collect()
 }

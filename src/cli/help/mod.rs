@@ -13,7 +13,6 @@ use std::mem;
 use clap::{Args, Command, Subcommand};
 use clap_complete::Shell;
 use mutirao_cli_support::{CliResult, CommandError, ProgramName};
-use mutirao_sorted::SliceOrder;
 
 use super::exit;
 use super::node::options::RunArgs;
@@ -95,7 +94,7 @@ fn options(name: ProgramName) -> Command {
 /// A command's visible subcommands, in display order.
 pub(super) fn visible_subcommands(command: &Command) -> Vec<&Command> {
     let mut shown: Vec<&Command> = command.get_subcommands().filter(|command| !command.is_hide_set()).collect();
-    shown.order_by_key(|command| command.get_display_order());
+    shown.sort_by_key(|command| command.get_display_order());
     shown
 }
 

@@ -1,5 +1,6 @@
 //! `node history --usage`: adds up the usage totals of all masters, and prints them as a table, CSV or JSON.
 
+use std::collections::BTreeMap;
 use std::cmp::Reverse;
 use std::time::Duration;
 
@@ -11,7 +12,6 @@ use mutirao_batch::table::{csv_row, escape_formula};
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{all_pages, question};
-use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::accounting::{AccountKind, AccountUsage, AccountingAnswer, AccountingQuery};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::parse_duration;
@@ -156,7 +156,7 @@ fn undiscovered(connection: &mut Connection, asked: usize) -> Option<String> {
 
 /// Adds up the masters' accounts. The result is sorted by kind, and then by descending slot time.
 fn merge(masters: &[MasterAnswer<Vec<AccountingAnswer>>]) -> Vec<AccountUsage> {
-    let mut sums = SortedMap::new();
+    let mut sums = BTreeMap::new();
     for account in masters.iter().flat_map(|master| &master.answer).flat_map(|page| &page.accounts) {
         let add = |sum: &mut AccountUsage| {
             sum.jobs = sum.jobs.saturating_add(account.jobs);
@@ -168,7 +168,7 @@ fn merge(masters: &[MasterAnswer<Vec<AccountingAnswer>>]) -> Vec<AccountUsage> {
         sums.entry((account.kind, &account.name)).and_modify(add).or_insert_with(|| account.clone());
     }
     let mut accounts = Vec::from_iter(sums.into_values());
-    accounts.order_by_key(|account| (account.kind, Reverse(account.slot_time)));
+    accounts.sort_by_key(|account| (account.kind, Reverse(account.slot_time)));
     accounts
 }
 

@@ -1,6 +1,6 @@
 //! `node job ls`: shows the number of jobs by status, or lists the jobs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, BTreeMap};
 use std::io::{self, Write};
 use std::time::Duration;
 
@@ -13,7 +13,6 @@ use mutirao_client::failover::is_standby;
 use mutirao_client::gather::{oldest_first, records};
 use mutirao_client::question::{WithLines, each_page_of_records, question};
 use mutirao_os::PROGRAM;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::text::{bytes_text, one_line, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
@@ -281,7 +280,7 @@ fn show(
 
 /// Embeds a page of records in a `JOBS` response, so that scripts also get the counts.
 fn merge_json(counts: &str, records: &str, more: bool) -> Option<String> {
-    let records: SortedMap<&str, &RawValue> = serde_json::from_str(records).ok()?;
+    let records: BTreeMap<&str, &RawValue> = serde_json::from_str(records).ok()?;
     Some(format!("{},\"JOBS\":{},\"MORE\":{more}}}", counts.trim_end().strip_suffix('}')?, records.get("JOBS")?))
 }
 

@@ -1,6 +1,7 @@
 //! `node invite` and its inverse, `node admin revoke NAME`. Both must run on a master, because they edit its lab
 //! directory.
 
+use std::collections::BTreeSet;
 use std::env;
 use std::time::Duration;
 
@@ -17,7 +18,6 @@ use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::roster::{LabRoster, MemberRole, RosterMember, parse_name};
 use mutirao_lab::{now, renewal};
 use mutirao_os::PROGRAM;
-use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_supervisor::machine::MachineConfig;
 use mutirao_supervisor::ssh::{self, SshInstaller};
 use mutirao_wire::shell::shell_word;
@@ -247,7 +247,7 @@ fn list(
             *state += &format!(", submits as the sandboxed user {user}");
         }
     }
-    rows.order_by(Ord::cmp);
+    rows.sort_by(Ord::cmp);
     rows.extend(joined.iter().flat_map(circles::rows));
     rows.extend(lost.into_iter().map(|(name, why)| [format!("@{name}"), "circle".to_owned(), why]));
     for entry in issued.invitations.values().filter(|entry| entry.check(now()).is_ok()) {
@@ -333,7 +333,7 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Cli
         .members
         .values()
         .filter(|member| matches!(member.role, MemberRole::User | MemberRole::Client | MemberRole::Worker));
-    for name in SortedSet::from_iter(users.map(|member| member.machine_user.as_ref().unwrap_or(&member.name).as_str()))
+    for name in BTreeSet::from_iter(users.map(|member| member.machine_user.as_ref().unwrap_or(&member.name).as_str()))
     {
         // If this machine submits jobs under the revoked name too, cancel nothing: the jobs may be this machine's.
         output =

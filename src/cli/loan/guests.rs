@@ -2,12 +2,12 @@
 //!
 //! If a master refuses the token, the lists are empty.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mutirao_client::ask::RequestChannel;
 use mutirao_client::question::{all_pages, question};
 use mutirao_os::PROGRAM;
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::guests::{GuestView, GuestsAnswer, GuestsQuery, NeighbourView};
 use mutirao_wire::text::{bytes_text, one_line};
 use mutirao_wire::time::age_text;
@@ -74,7 +74,7 @@ pub(crate) fn table(guests: &[GuestView], style: OutputStyle) -> String {
 
 /// Summarises these neighbours with one line per circle rather than one per member.
 pub(crate) fn circles(neighbours: &[NeighbourView]) -> Vec<String> {
-    let mut connected = SortedMap::<&String, SortedSet<&String>>::new();
+    let mut connected = BTreeMap::<&String, BTreeSet<&String>>::new();
     for view in neighbours {
         if let Some(circle) = &view.circle {
             connected.entry(circle).or_default().extend(view.is_connected.then_some(&view.name));

@@ -14,7 +14,6 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_os::{state_directory, wall_clock};
-use mutirao_sorted::SliceOrder;
 use mutirao_store::pause::{PauseAck, PauseDir, PauseRequest};
 use mutirao_wire::text::one_line;
 use sysinfo::{Process, ProcessRefreshKind, ProcessesToUpdate, System, UpdateKind};
@@ -84,7 +83,7 @@ fn notify_workers(until: Option<u64>, reason: String, is_pause: bool) -> CliResu
     };
     // Ignore errors: answer files that remain are harmless, because each one names the request that it answers.
     let _ = dir.stop_listening();
-    answers.order_by(|one, other| one.name.cmp(&other.name));
+    answers.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(report(&answers, &silent, is_pause.then_some(&request.reason)).print())
 }
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::question::{WithLines, question};
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::Body;
 use mutirao_wire::credit::{CreditTotals, TotalsAnswer, TotalsQuery};
 use mutirao_wire::text::one_line;
@@ -32,7 +31,7 @@ pub(super) fn listing(mut account: Vec<CreditTotals>) -> String {
     if account.is_empty() {
         return "nothing lent or borrowed yet".to_owned();
     }
-    account.order_by_key(|credit| Reverse(credit.exchanged()));
+    account.sort_by_key(|credit| Reverse(credit.exchanged()));
     let line = |CreditTotals { peer, name, lent, borrowed, .. }: &CreditTotals| {
         let is_ambiguous = name.is_empty() || account.iter().any(|other| other.name == *name && other.peer != *peer);
         let who = if is_ambiguous { format!("{name} {}", peer.tag()) } else { name.clone() };

@@ -1,12 +1,13 @@
 //! Finds the definition, next run and last run of each schedule, for `node schedule ls`. The process that runs a
 //! schedule publishes these in a record, which is checked here against the ledger.
 
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use mutirao_client::Client;
 use mutirao_client::ask::AskError;
 use mutirao_locks::record::{RUN_PREFIX, RunRecord, SCHEDULE_PREFIX, ScheduleRecord};
-use mutirao_sorted::SortedMap;
 use mutirao_wire::Lease;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -26,7 +27,7 @@ pub(crate) struct ScheduleStatus {
 }
 
 /// The status of each schedule, by lease name.
-pub(crate) type ScheduleStatuses = SortedMap<String, ScheduleStatus>;
+pub(crate) type ScheduleStatuses = BTreeMap<String, ScheduleStatus>;
 
 impl ScheduleStatus {
     fn new(lease: &Lease, schedule: ScheduleRecord, run: Option<RunRecord>) -> ScheduleStatus {

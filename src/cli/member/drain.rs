@@ -1,5 +1,6 @@
 //! `node member drain`, `member resume` and `loan end`: commands that control one worker or master.
 
+use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,6 @@ use mutirao_cli_support::CliResult;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{WithLines, list_workers, question};
-use mutirao_sorted::SortedSet;
 use mutirao_wire::text::printable;
 use mutirao_wire::{
     Address, Body, Control, ControlAction, ControlAnswer, FailingAnswer, FailingQuery, LoanState, ServerId,
@@ -118,7 +118,7 @@ fn locate(to: &ToArgs, action: ControlAction, word: &ServerId) -> CliResult<Opti
         let open = loan::fetch_all(connection)?.1.loans.into_iter().filter(|it| it.status != LoanState::Ended);
         let lent =
             open.filter(|it| (it.out && names(&it.worker)) || (is_release && it.loan_id.as_str() == word.as_str()));
-        Ok(workers.map(|it| it.worker).chain(lent.map(|it| it.worker)).collect::<SortedSet<_>>())
+        Ok(workers.map(|it| it.worker).chain(lent.map(|it| it.worker)).collect::<BTreeSet<_>>())
     };
     // The token may permit the change but not listing workers. In that case, let the target master resolve the name.
     let Ok(all) = gather(&to.join()?, matching) else { return Ok(None) };

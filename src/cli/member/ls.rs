@@ -2,6 +2,7 @@
 
 mod circles;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
@@ -12,7 +13,6 @@ use mutirao_client::connection::Connection;
 use mutirao_client::question::{all_pages, elect, list_workers, question};
 use mutirao_dashboard::{ABSENT, GpuOverview, LabPresence, LabRole};
 use mutirao_os::PROGRAM;
-use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_supervisor::presence;
 use mutirao_wire::credit::CreditTotals;
 use mutirao_wire::guests::NeighbourView;
@@ -153,7 +153,7 @@ fn follow(to: &ToArgs, scope: MasterScopeArgs, service: Option<&ServiceName>) ->
         if service.is_none() {
             add_lab(&mut members, &presence::fetch(&found[0].address, to.timeout.0));
         }
-        Ok(members.into_iter().map(line).collect::<SortedMap<_, _>>())
+        Ok(members.into_iter().map(line).collect::<BTreeMap<_, _>>())
     };
     poll()?;
     Ok(report_write_error(&masters::watch(WATCH_INTERVAL, poll), exit::OK))
@@ -239,7 +239,7 @@ fn merged(parts: &[MasterAnswer<MasterListing>], service: Option<&ServiceName>) 
         // A classroom master has only an id, and no name.
         master.map(|master| master.name.as_str()).filter(|name| !name.is_empty()).unwrap_or(word).to_owned()
     };
-    let mut workers = SortedMap::<&ServerId, MemberRow>::new();
+    let mut workers = BTreeMap::<&ServerId, MemberRow>::new();
     for MasterAnswer { name, answer, .. } in parts {
         let is_wanted = |worker: &WorkerView| service.is_none_or(|service| worker.services.contains(service));
         for view in answer.workers.iter().filter(|view| is_wanted(view)) {
@@ -270,8 +270,8 @@ fn merged(parts: &[MasterAnswer<MasterListing>], service: Option<&ServiceName>) 
         }
     }
     let mut workers: Vec<MemberRow> = workers.into_values().collect();
-    workers.order_by(|one, other| one.name.cmp(&other.name));
-    masters.order_by(|one, other| one.name.cmp(&other.name));
+    workers.sort_by(|one, other| one.name.cmp(&other.name));
+    masters.sort_by(|one, other| one.name.cmp(&other.name));
     let mut all = Vec::new();
     for master in masters {
         let farm = Some(master.name.clone());
@@ -289,7 +289,7 @@ fn masters(parts: &[MasterAnswer<MasterListing>], absent_ones: bool) -> Vec<Memb
         part.answer.masters.iter().filter(|entry| !entry.is_second_address()).map(|entry| (entry, &part.answer))
     }));
     // Sort the freshest entries first, so that a master's own entry wins.
-    entries.order_by_key(|(entry, _)| entry.last_seen.unwrap_or(Duration::MAX));
+    entries.sort_by_key(|(entry, _)| entry.last_seen.unwrap_or(Duration::MAX));
     let mut all = Vec::<MemberRow>::new();
     for (entry, listing) in entries.into_iter().filter(|(entry, _)| entry.role != Some(Role::Worker)) {
         let mut member = master(entry);
@@ -452,7 +452,7 @@ fn listing(group: Option<&ElectAnswer>, all: &[MemberRow], style: OutputStyle) -
         );
     }
     let others = || all.iter().filter(|member| member.in_circle.is_none());
-    let do_versions_differ = SortedSet::from_iter(others().filter_map(|member| member.version.as_ref())).len() > 1;
+    let do_versions_differ = BTreeSet::from_iter(others().filter_map(|member| member.version.as_ref())).len() > 1;
     let rows: Vec<_> = others().map(MemberRow::row).collect();
     let reason = |member: &MemberRow| {
         let who = member.address.clone().filter(|_| member.name.is_empty()).unwrap_or_else(|| member.title());

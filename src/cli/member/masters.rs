@@ -1,6 +1,7 @@
 //! `node member resolve`, which looks up the addresses of a service or master, and the list of masters that it shares
 //! with `node member ls`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::thread::sleep;
@@ -12,7 +13,6 @@ use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{WithLines, all_pages, question};
 use mutirao_proxy::discovery::instances;
-use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Body, HelloAnswer, NodeEntry, NodesAnswer, NodesOffering, NodesQuery, ServiceName, Status};
 use serde_json::json;
@@ -37,11 +37,11 @@ pub(crate) fn resolve(ResolveArgs { name, request }: &ResolveArgs) -> CliResult 
     Ok(request.style().text_or_json(found.join("\n"), &json!({"NAME": name, "ADDRESSES": found})).print())
 }
 
-fn addresses(node: &mut Connection, name: &str) -> Result<SortedSet<String>, AskError> {
+fn addresses(node: &mut Connection, name: &str) -> Result<BTreeSet<String>, AskError> {
     let healthy = |entry: &NodeEntry| {
         (entry.status == Status::Alive && !entry.is_second_address()).then(|| entry.address.to_string())
     };
-    let mut found = SortedSet::new();
+    let mut found = BTreeSet::new();
     if let Some(service) = ServiceName::new(name) {
         found.extend(instances(node, &service, &[], None)?.iter().map(|it| it.target.address.to_string()));
         // Reconnect, because a connection cannot switch from HTTP to the line protocol.
@@ -72,7 +72,7 @@ pub(super) fn entries(
     let fits = service.is_none_or(|it| it.as_str() == "system" || own.services.iter().any(|offer| offer.name == *it));
     let mut all = Vec::from_iter(fits.then(|| NodeEntry::from_own_presence(own)));
     all.extend(pages.into_iter().flat_map(|page| page.nodes));
-    all.order_by(|one, other| one.address.cmp(&other.address));
+    all.sort_by(|one, other| one.address.cmp(&other.address));
     Ok((lines, all))
 }
 
@@ -81,9 +81,9 @@ pub(super) fn entries(
 /// if standard output cannot be written.
 pub(super) fn watch<P: Display + Ord>(
     interval: Duration,
-    mut poll: impl FnMut() -> Result<SortedMap<(P, String), &'static str>, AskError>,
+    mut poll: impl FnMut() -> Result<BTreeMap<(P, String), &'static str>, AskError>,
 ) -> io::Error {
-    let mut shown = SortedMap::new();
+    let mut shown = BTreeMap::new();
     let mut is_failing = false;
     loop {
         match poll() {

@@ -4,13 +4,13 @@
 //! nothing that it receives can reach the node. Connections from other addresses are closed without being read, and all
 //! requests except `HEARTBEAT` are refused.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Identity;
 use mutirao_wire::third_party::HeartbeatDetails;
 use mutirao_wire::time::Time;
@@ -33,7 +33,7 @@ const ONLY_HEARTBEATS: &str = "it answers only HEARTBEAT unless started with --h
 pub(super) struct HeartbeatPort {
     identity: Identity,
     /// The addresses that may connect, each with its open connections, oldest first.
-    peers: Mutex<SortedMap<IpAddr, Vec<Arc<TcpStream>>>>,
+    peers: Mutex<BTreeMap<IpAddr, Vec<Arc<TcpStream>>>>,
 }
 
 impl HeartbeatPort {

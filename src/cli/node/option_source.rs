@@ -10,6 +10,7 @@
 //! timeout = "6s"
 //! ```
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::{env, fs};
 
@@ -17,7 +18,6 @@ use clap::Args;
 use clap::error::{ContextKind, ContextValue};
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_cli_support::options::OptionError;
-use mutirao_sorted::SortedSet;
 use mutirao_wire::text;
 use mutirao_wire::text::typographic_quote;
 use serde::Deserialize;
@@ -128,7 +128,7 @@ fn explain(
 ) -> String {
     let is_part = |c: char| c.is_ascii_lowercase() || c == '-';
     let named = error.split("--").skip(1).map(|rest| rest.split(|c| !is_part(c)).next().unwrap_or_default());
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     let mut sources = Vec::new();
     for option in named.filter(|option| !option.is_empty()) {
         if !seen.insert(option) || is_on_command_line(option, typed) {

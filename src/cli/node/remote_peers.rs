@@ -4,12 +4,12 @@
 //! first sprint (assignment) uses, it also opens a [`HeartbeatPort`]. A thread keeps resolving the peers and the routes
 //! to them, because a laptop may join its network after the start.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::time::Duration;
 use std::{env, io, thread};
 
 use mutirao_builders::Setup;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Identity;
 use mutirao_wire::Address;
 
@@ -70,7 +70,7 @@ pub(super) fn start(setup: &Setup, bound: SocketAddr, identity: &Identity, is_fi
 /// Listens on each local address that this machine uses to connect to a peer.
 fn answer_heartbeats(peers: &[Address], port: u16, identity: Identity) -> ! {
     let heartbeats = HeartbeatPort::new(identity);
-    let mut is_open = SortedMap::new();
+    let mut is_open = BTreeMap::new();
     loop {
         let remote = remote_ips(peers);
         heartbeats.allow(&remote);

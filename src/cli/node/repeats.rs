@@ -4,9 +4,9 @@
 //! Messages count as repeats if they differ only in timestamps, numbers, and job, loan or request ids. State changes
 //! are always shown, and reset the suppression for that node.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::{SliceOrder, SortedMap};
 
 /// How long repeats of a message are suppressed.
 const SUPPRESS_PERIOD: Duration = Duration::from_secs(60);
@@ -21,7 +21,7 @@ const MAX_MESSAGES: usize = 1000;
 #[derive(Debug, Default)]
 pub(crate) struct RepeatFilter {
     /// The recently shown messages, keyed by their text without timestamp and numbers.
-    shown: SortedMap<String, Repeat>,
+    shown: BTreeMap<String, Repeat>,
     /// The total number of suppressed messages.
     count: u64,
 }
@@ -81,7 +81,7 @@ impl RepeatFilter {
     /// Takes the summaries of all suppressed messages, in the order of their latest occurrences.
     pub(crate) fn summaries(&mut self) -> Vec<Vec<u8>> {
         let mut lines: Vec<_> = self.shown.values_mut().filter_map(|it| Some((it.number, it.summary()?))).collect();
-        lines.order();
+        lines.sort();
         lines.into_iter().map(|(_, line)| line).collect()
     }
 

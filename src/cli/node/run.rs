@@ -17,7 +17,6 @@ use mutirao_core::WorkerExitReason;
 use mutirao_os::PROGRAM;
 use mutirao_runtime::in_process::run_with_link;
 use mutirao_runtime::{BindError, Listener, NodeLaunch, RunError, Stop, Tls, TlsError};
-use mutirao_sorted::SliceOrder;
 use mutirao_store as store;
 use mutirao_store::{StateDir, StateError};
 use mutirao_supervisor::lifetime::{self, NeverServed};
@@ -280,7 +279,7 @@ fn explain(error: StateError, worker_name: Option<&str>) -> CommandError {
 
 fn newest_first(dirs: &[PathBuf]) -> Vec<&Path> {
     let mut dirs: Vec<&Path> = dirs.iter().map(PathBuf::as_path).collect();
-    dirs.order_by_key(|dir| store::age(dir).unwrap_or(Duration::MAX));
+    dirs.sort_by_key(|dir| store::age(dir).unwrap_or(Duration::MAX));
     dirs
 }
 

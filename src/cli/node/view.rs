@@ -1,9 +1,9 @@
 //! Formats a node's peer registry and events for its console, as lines of text or JSON.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mutirao_group::GroupStanding;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{FarmView, Identity};
 use mutirao_wire::{Address, Event, EventKind, LoadAnswer, LoadReport, NodeEntry, Permille, Score};
 use serde::ser::{Serialize, Serializer};
@@ -63,7 +63,7 @@ impl NodeCondition {
 /// differences.
 #[derive(Debug, Default)]
 pub(crate) struct LastSeenTimes {
-    shown: SortedMap<String, f64>,
+    shown: BTreeMap<String, f64>,
 }
 
 impl LastSeenTimes {

@@ -3,6 +3,7 @@
 //! Only IP addresses and ports are copied from the registry into the file. A registration therefore cannot inject
 //! configuration, and an unresolvable name cannot make the file invalid.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -15,7 +16,6 @@ use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_proxy::discovery::{ServiceInstance, instances};
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{Address, ServiceName};
 use serde_json::json;
 
@@ -72,10 +72,10 @@ pub(crate) fn run(args: &ExportArgs) -> CliResult {
     if args.interval.0.is_zero() {
         return Err(CommandError::usage("--interval is 0; expected a time above 0"));
     }
-    let mut export = Exporter { args, instances: Vec::new(), sockets: SortedMap::new() };
+    let mut export = Exporter { args, instances: Vec::new(), sockets: BTreeMap::new() };
     let outcome = match &args.output {
         None => export.section().map(|section| {
-            let backends = Vec::from_iter(SortedSet::from_iter(export.sockets.values().flatten()));
+            let backends = Vec::from_iter(BTreeSet::from_iter(export.sockets.values().flatten()));
             OutputStyle::for_stdout(args.json)
                 .text_or_json(section.trim_end(), &json!({"BACKENDS": backends, "SECTION": section}))
                 .print()
@@ -91,7 +91,7 @@ struct Exporter<'a> {
     args: &'a ExportArgs,
     instances: Vec<ServiceInstance>,
     /// The resolved address of each server. `None` for a name that has never resolved.
-    sockets: SortedMap<Address, Option<SocketAddr>>,
+    sockets: BTreeMap<Address, Option<SocketAddr>>,
 }
 
 impl Exporter<'_> {
@@ -179,7 +179,7 @@ fn reload(command: &str) -> io::Result<()> {
     Err(io::Error::other(format!("timed out after {} s", RELOAD_TIMEOUT.as_secs())))
 }
 
-fn section(program: ExportFormat, service: &ServiceName, servers: &SortedSet<SocketAddr>) -> String {
+fn section(program: ExportFormat, service: &ServiceName, servers: &BTreeSet<SocketAddr>) -> String {
     let mut lines = vec!["# Written by `node proxy export`. Changes will be overwritten.".to_owned()];
     if servers.is_empty() {
         lines.push(format!("# The registry lists no healthy server of {service}."));

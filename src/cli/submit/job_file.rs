@@ -3,6 +3,7 @@
 //!
 //! The file is read twice: once to validate it and once to send it. Memory use is independent of its length.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::iter;
@@ -29,7 +30,6 @@ use mutirao_client::engine::{self, BatchPlan, JobDraft, JobSource, NextJob, Subm
 use mutirao_client::files::datasets::JobDatasets;
 use mutirao_client::files::inputs::{InputFiles, InputNaming};
 use mutirao_client::waiting::check_no_worker;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::text::counted;
@@ -98,7 +98,7 @@ struct JobFileStats {
     total: usize,
     bad: InputProblems,
     /// The position of the first job for each combination of service and resource requirements.
-    firsts: SortedMap<(ServiceName, Needs), JobPosition>,
+    firsts: BTreeMap<(ServiceName, Needs), JobPosition>,
     /// The first command that sets no time limit.
     first_without_limit: Option<JobPosition>,
 }

@@ -1,5 +1,6 @@
 //! `node tool load`: the options of the load tester, its report, and the comparison of two saved reports.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,7 +11,6 @@ use mutirao_classroom::load;
 use mutirao_classroom::load::{LoadTestPlan, LoadTestReport, LoadTestRequest, TargetUrl};
 use mutirao_cli_support::option_types::{DurationArg, whole_number};
 use mutirao_cli_support::{CliResult, CommandError, interrupts};
-use mutirao_sorted::SortedSet;
 use mutirao_wire::{InvalidInput, text};
 
 use crate::cli::{exit, path};
@@ -217,7 +217,7 @@ fn compare(before: &Path, after: &Path) -> Result<String, String> {
     row("requests/s", 1, &|run| Some(run.achieved_rate));
     row("unsent", 0, &|run| Some(run.unsent as f64));
     row("redirects", 0, &|run| Some(run.redirects.values().fold(0.0, |sum, count| sum + *count as f64)));
-    for class in before.errors.keys().chain(after.errors.keys()).collect::<SortedSet<_>>() {
+    for class in before.errors.keys().chain(after.errors.keys()).collect::<BTreeSet<_>>() {
         row(&format!("error: {class}"), 0, &|run| Some(run.errors.get(class).map_or(0.0, |count| *count as f64)));
     }
     for it in LoadTestReport::TIMES.iter() {

@@ -2,6 +2,7 @@
 //!
 //! An *HTTP target* is the path and query of a request whose answer explains a row.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mutirao_dashboard::{
@@ -9,7 +10,6 @@ use mutirao_dashboard::{
     WorkerOverview,
 };
 use mutirao_os::PROGRAM;
-use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_wire::LoadField;
 use mutirao_wire::text::counted;
 use mutirao_wire::time::age_text;
@@ -63,7 +63,7 @@ pub(super) struct RowSource {
     /// A substring to filter names by. Empty for no filter.
     pub(super) filter: String,
     /// The masters whose worker lists the user has expanded or collapsed, contrary to the default.
-    pub(super) toggled: SortedSet<String>,
+    pub(super) toggled: BTreeSet<String>,
 }
 
 impl RowSource {
@@ -289,7 +289,7 @@ impl RowSource {
         events.retain(|(_, it)| {
             [self.name(&it.master), self.name(&it.about), &it.text].iter().any(|it| self.matches_filter(it))
         });
-        events.order_by_key(|(_, event)| event.time);
+        events.sort_by_key(|(_, event)| event.time);
         let rows = events.into_iter().rev().map(|(key, event)| {
             let hour = event.time / 3600 % 24;
             let minute = event.time / 60 % 60;

@@ -6,9 +6,9 @@
 mod cmd;
 mod path;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
-use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::quote;
 use mutirao_wire::shell::{HereDoc, Shell, ShellLexer, SyntaxContext, bashisms, is_name_char, quoted, shell_word};
 pub use path::PathTemplate;
@@ -148,7 +148,7 @@ impl CommandTemplate {
             substitutions: Vec::new(),
             warnings,
         };
-        edits.order_by_key(|(range, _)| range.start);
+        edits.sort_by_key(|(range, _)| range.start);
         let mut done = 0;
         for (range, edit) in edits {
             // Skip an edit inside a range that was already replaced.
@@ -231,7 +231,7 @@ impl CommandTemplate {
         if self.shell == Shell::Cmd {
             return self.fill_for_cmd(number, values);
         }
-        let mut assignments = SortedMap::new();
+        let mut assignments = BTreeMap::new();
         let mut line = self.start.clone();
         let number = [number.to_string().into_bytes()];
         for substitution in &self.substitutions {
@@ -412,7 +412,7 @@ fn check_unknown_braces(
 
 /// Whether `text` could be a misspelling of this column name.
 fn is_similar(text: &str, column: &str) -> bool {
-    let mut surplus = SortedMap::<char, isize>::new();
+    let mut surplus = BTreeMap::<char, isize>::new();
     for (word, step) in [(text, 1), (column, -1)] {
         word.to_lowercase().chars().for_each(|letter| *surplus.entry(letter).or_default() += step);
     }

@@ -1,9 +1,9 @@
 //! Conformance tests for a student's master, for protocol generations before 2026/2. Test cases that need a full task
 //! queue come first, and cases that need an empty one last.
 
+use std::collections::BTreeSet;
 use std::thread::sleep;
 
-use mutirao_sorted::SortedSet;
 use mutirao_wire::ServerId;
 use serde_json::{Value, json};
 
@@ -277,7 +277,7 @@ fn lost_task(run: &CheckRun) -> CaseOutcome {
     let name = |task: &Value| (text(task, "task_id id"), text(task, "user"));
     // If tasks have unique names, a requeued one is recognised at any fake worker, so other cases can run in the
     // meantime.
-    let are_named = before.len() >= 6 && before.iter().map(name).collect::<SortedSet<_>>().len() == before.len();
+    let are_named = before.len() >= 6 && before.iter().map(name).collect::<BTreeSet<_>>().len() == before.len();
     let last_batch = poll_until(run.options.wait, || {
         let batch = collect(&mut after, SHORT_DELAY)?;
         if missing(&after).is_none() {
@@ -298,7 +298,7 @@ fn lost_task(run: &CheckRun) -> CaseOutcome {
             failed("task-lost").with(field(task, "user"))
         });
     }
-    let names: SortedSet<_> = before.iter().chain(&after).map(name).collect();
+    let names: BTreeSet<_> = before.iter().chain(&after).map(name).collect();
     let are_unique = names.len() == before.len() + after.len() && names.len() >= 6;
     let are_the_same = are_unique && held.iter().all(|task| after.iter().any(|it| name(it) == name(task)));
     let came_alone = held.len() == 2 && last_batch == Some(2) && after.len() == 2;

@@ -36,7 +36,6 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
-use mutirao_sorted::SliceOrder;
 use serde::Serialize;
 use serde_json::Value;
 use uuid::Uuid;
@@ -281,7 +280,7 @@ impl CaseResult {
         steps: Vec<TranscriptStep>,
         duration: Duration,
     ) -> CaseResult {
-        findings.order_by_key(|finding| std::cmp::Reverse(finding.verdict));
+        findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
         let verdict = findings.first().map_or(CaseVerdict::Passed, |finding| finding.verdict);
         CaseResult { case, verdict, findings, ended_by, steps, duration }
     }
@@ -371,7 +370,7 @@ impl CheckRun {
         let ended_by = outcome.clone().err();
         if !self.is_waiting("S4") {
             steps.extend(self.reports.take());
-            steps.order_by_key(|step| step.at);
+            steps.sort_by_key(|step| step.at);
         }
         let is_line = |step: &&TranscriptStep| {
             step.event == TranscriptEvent::Received

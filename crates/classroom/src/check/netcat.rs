@@ -3,7 +3,6 @@
 //!
 //! The command terminates on its own, and works with the OpenBSD, macOS, nmap and traditional versions of netcat.
 
-use mutirao_sorted::SliceOrder;
 
 use super::dialect::kind;
 use crate::socket::{ChannelKind, LoggedChannel, TranscriptEvent, TranscriptStep};
@@ -73,7 +72,7 @@ pub(super) fn line(steps: &[TranscriptStep]) -> Option<String> {
     let received: Vec<&TranscriptStep> =
         steps.iter().filter(listens).filter(matters).filter(|step| !is_routine(step)).collect();
     let mut jobs: Vec<String> = received.iter().map(|step| listener(&received, step.channel)).collect();
-    jobs.order();
+    jobs.sort();
     jobs.dedup();
     // The writes of each connection, with their times in tenths of a second.
     let mut connections: Vec<(LoggedChannel, Vec<(u128, &str)>)> = Vec::new();

@@ -5,7 +5,6 @@
 use std::sync::LazyLock;
 
 use clap::ValueEnum;
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::text::printable;
 use serde_json::{Value, json};
 
@@ -114,9 +113,9 @@ fn excerpt(steps: &[TranscriptStep], marked: Option<usize>) -> Vec<usize> {
             sorts.push(sort);
         }
     }
-    shown.order_by_key(|at| at.abs_diff(centre));
+    shown.sort_by_key(|at| at.abs_diff(centre));
     shown.truncate(SHOWN_STEPS);
-    shown.order();
+    shown.sort();
     shown
 }
 

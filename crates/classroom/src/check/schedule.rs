@@ -8,7 +8,6 @@
 use std::collections::VecDeque;
 use std::thread::sleep;
 
-use mutirao_sorted::SliceOrder;
 
 use super::*;
 
@@ -108,12 +107,12 @@ impl CheckRun {
         self.schedule.listener = Some(Box::new(on_result));
         let mut queue = cases.to_vec();
         if self.generation() == CheckedGeneration::G2026_2 && self.options.role != Some(CheckedRole::Worker) {
-            queue.order_by_key(|case| START_ORDER.split(' ').position(|id| id == case.id).unwrap_or(usize::MAX));
+            queue.sort_by_key(|case| START_ORDER.split(' ').position(|id| id == case.id).unwrap_or(usize::MAX));
         }
         self.schedule.queue.replace(queue.into());
         while self.check_queued(0) {}
         let mut results = self.schedule.done.take();
-        results.order_by_key(|result| cases.iter().position(|case| std::ptr::eq(*case, result.case)));
+        results.sort_by_key(|result| cases.iter().position(|case| std::ptr::eq(*case, result.case)));
         results
     }
 
@@ -184,13 +183,13 @@ impl CheckRun {
         alone.extend(queue.iter().filter(|case| is_listed(list, case)).map(|case| case.id));
         self.schedule.shared.borrow_mut().retain(|id| !alone.contains(id));
         let index = |case: &CheckCase| cases().position(|other| std::ptr::eq(case, other));
-        queue.make_contiguous().order_by_key(|case| index(case).filter(|_| alone.contains(&case.id)));
+        queue.make_contiguous().sort_by_key(|case| index(case).filter(|_| alone.contains(&case.id)));
     }
 
     /// Moves the queued cases in `list` to the front of the queue, unless they have to run alone.
     pub(super) fn prefer(&self, list: &str) {
         let is_preferred = |case: &CheckCase| is_listed(list, case) && !self.schedule.alone.borrow().contains(&case.id);
-        self.schedule.queue.borrow_mut().make_contiguous().order_by_key(|case| !is_preferred(case));
+        self.schedule.queue.borrow_mut().make_contiguous().sort_by_key(|case| !is_preferred(case));
     }
 
     /// Whether a case with this id has yet to begin.

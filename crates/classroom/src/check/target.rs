@@ -5,7 +5,6 @@ use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::str::FromStr;
 use std::time::Duration;
 
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::{Address, InvalidInput};
 
 /// The addresses of a `HOST:PORT`, or of a bare port on loopback. There is at least one. Those of IPv4 come first,
@@ -19,7 +18,7 @@ impl FromStr for ResolvedAddress {
     fn from_str(text: &str) -> Result<ResolvedAddress, InvalidInput> {
         let address = Address::parse_user_input(text).map_err(|error| error.to_string())?;
         let mut all = Vec::from_iter(address.to_string().to_socket_addrs().map_err(|error| error.to_string())?);
-        all.order_by_key(SocketAddr::is_ipv6);
+        all.sort_by_key(SocketAddr::is_ipv6);
         if all.is_empty() { Err("the host name has no address".into()) } else { Ok(ResolvedAddress(all)) }
     }
 }

@@ -1,11 +1,11 @@
 //! Collects the counters and latencies of a load test, and summarises them in a report. Times have three significant
 //! digits.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 
 use super::{LoadTestPlan, LoadTestShared};
@@ -15,7 +15,7 @@ pub(super) const NO_SOCKET: &str = "generator out of files or ports";
 /// The busy fraction at which a generator thread is considered the bottleneck.
 const SATURATED: f64 = 0.85;
 
-type CountsByName = SortedMap<String, u64>;
+type CountsByName = BTreeMap<String, u64>;
 
 /// Adds to a named counter. The names come from the server, so the number of distinct ones is capped.
 pub(super) fn count(counts: &mut CountsByName, name: &str, more: u64) {
@@ -37,7 +37,7 @@ impl LatencyHistogram {
         self.0.record_n(time.as_nanos() as u64, times).expect("the histogram grows");
     }
 
-    fn milliseconds(&self) -> SortedMap<String, f64> {
+    fn milliseconds(&self) -> BTreeMap<String, f64> {
         let at = |percent| self.0.value_at_percentile(percent) as f64;
         let times = [self.0.mean().round(), at(50.0), at(90.0), at(99.0), at(99.9), at(99.99), at(100.0)];
         let named = LoadTestReport::TIMES.into_iter().zip(times).map(|(name, time)| (name.to_owned(), time / 1e6));
@@ -119,8 +119,8 @@ pub struct LoadTestReport {
     pub resent: u64,
     pub errors: CountsByName,
     pub redirects: CountsByName,
-    pub service_ms: SortedMap<String, f64>,
-    pub latency_ms: SortedMap<String, f64>,
+    pub service_ms: BTreeMap<String, f64>,
+    pub latency_ms: BTreeMap<String, f64>,
 }
 
 impl LoadTestReport {

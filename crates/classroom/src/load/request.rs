@@ -1,13 +1,13 @@
 //! The load tester's request: its target, its encoding, and how redirects change it. Credentials are never sent to
 //! another origin.
 
+use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::text::to_utf8;
 use mutirao_wire::{Address, InvalidInput};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
@@ -181,7 +181,7 @@ impl LoadTestRequest {
             next.body = None;
         }
         if let Some(line) = self.body.as_ref().filter(|_| !self.url.origin.http) {
-            let mut fields: SortedMap<String, Box<RawValue>> = serde_json::from_slice(line).ok()?;
+            let mut fields: BTreeMap<String, Box<RawValue>> = serde_json::from_slice(line).ok()?;
             fields.retain(|name, _| !(is_cross_origin && name.eq_ignore_ascii_case("TOKEN")));
             fields.extend(redirect.hops.and_then(|hops| Some(("HOPS".to_owned(), to_raw_value(&hops).ok()?))));
             next.body = serde_json::to_vec(&fields).ok();

@@ -1,6 +1,7 @@
 //! The practice partner, a master or worker that students develop against, for the starter protocol (`seed`) and
 //! generations 2025/2 and 2026/1. A command for a worker is sent as the answer to its next ALIVE.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufReader};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -8,7 +9,6 @@ use std::thread;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -50,11 +50,11 @@ struct PracticeWorkerEntry {
 #[derive(Default)]
 struct PracticeFarm {
     waiting: u32,
-    workers: SortedMap<String, PracticeWorkerEntry>,
+    workers: BTreeMap<String, PracticeWorkerEntry>,
     /// The borrower of each lent worker.
-    lent: SortedMap<String, Address>,
+    lent: BTreeMap<String, Address>,
     /// Peer addresses, keyed by the name in each peer's heartbeat answer.
-    names: SortedMap<String, Address>,
+    names: BTreeMap<String, Address>,
 }
 
 #[derive(Clone)]

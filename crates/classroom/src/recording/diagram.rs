@@ -1,6 +1,6 @@
 //! Renders a recording as a sequence diagram in text, Mermaid or SVG. Recorded text is escaped for each format.
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{TrafficEvent, TrafficRecord, clipped, endpoints, kind};
 
@@ -46,7 +46,7 @@ impl SequenceDiagram {
     pub fn of(records: &[TrafficRecord], all: bool) -> Option<SequenceDiagram> {
         let mut diagram = SequenceDiagram::default();
         let endpoints_by_conn = endpoints(records);
-        let mut closed = SortedSet::new();
+        let mut closed = BTreeSet::new();
         for TrafficRecord { t, event } in records {
             let (names, label) = match event {
                 TrafficEvent::Data(data) if data.raw.trim().is_empty() => continue,
@@ -84,7 +84,7 @@ impl SequenceDiagram {
     /// Collapses each repeated exchange between two programs into its first round plus a count. Rounds may have other
     /// programs' messages between them, but not a note row.
     fn collapse_repeats(&mut self) {
-        let mut pairs = SortedMap::<_, Vec<&mut DiagramRow>>::new();
+        let mut pairs = BTreeMap::<_, Vec<&mut DiagramRow>>::new();
         let mut section = 0;
         for row in &mut self.rows {
             match row.arrow {

@@ -1,6 +1,7 @@
 //! Compares the messages of a replay with the recorded ones, and maps recorded ids to the live program's ids.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use serde_json::Value;
 
 use super::{clipped, display_line, is_secret, kind, parse};
@@ -18,7 +19,7 @@ pub(super) enum ReplayFinding {
 
 /// Maps recorded ids to the ids used by the live program.
 #[derive(Default)]
-pub(super) struct IdMapping(SortedMap<String, Value>);
+pub(super) struct IdMapping(BTreeMap<String, Value>);
 
 /// The [`IdMapping`] key for a field, or `None` if the field is not an id. For a short id such as 1, the key includes
 /// the field's name, because unrelated fields may have the same value.

@@ -8,13 +8,13 @@ mod differences;
 pub mod recorder;
 pub mod replay;
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::Path;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use mutirao_sorted::SortedMap;
 use mutirao_wire::text::{decode, printable};
 use mutirao_wire::{Address, InvalidInput, quote};
 use serde::{Deserialize, Serialize};
@@ -109,7 +109,7 @@ pub fn read(path: &Path) -> Result<Vec<TrafficRecord>, InvalidInput> {
 
 /// The client and server names of each connection that carried data. The last record wins, because a client may
 /// identify itself late.
-fn endpoints(records: &[TrafficRecord]) -> SortedMap<u64, [&str; 2]> {
+fn endpoints(records: &[TrafficRecord]) -> BTreeMap<u64, [&str; 2]> {
     let named = records.iter().filter_map(|record| match &record.event {
         TrafficEvent::Data(data) => Some((data.conn, data.dir.order([&*data.from, &*data.to]))),
         _ => None,

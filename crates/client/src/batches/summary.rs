@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::batch::{BatchAnswer, BatchChange, BatchJob, BatchQuery, Gaps, Part};
 use mutirao_wire::{
     Address, BatchName, BatchView, BatchesAnswer, Body, ErrorAnswer, ErrorCode, JobCounts, JobStatus, NamesQuery,
@@ -197,7 +196,7 @@ impl BatchSummary {
     pub(super) fn unavailable_parts<'v>(&self, views: impl Iterator<Item = &'v BatchView>) -> Vec<Part> {
         let mut parts = Vec::from_iter(views.flat_map(|view| view.gaps.elsewhere.iter().cloned()));
         parts.retain(|part| self.answers.iter().all(|answer| answer.id.short() != part.master));
-        parts.order_by_key(|part| part.master.clone());
+        parts.sort_by_key(|part| part.master.clone());
         parts.dedup();
         parts
     }

@@ -1,9 +1,9 @@
 //! Tells the user which workers a batch's jobs are failing on. The master is queried only after a job has failed or
 //! been retried, so a healthy batch causes no extra requests.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::SortedSet;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, JobId, JobRef, JobStatus, JobView, WhyAnswer, WhyQuery};
 
@@ -27,7 +27,7 @@ pub(crate) struct FailingWorkers {
     job: Option<JobId>,
     queried_at: Option<Instant>,
     /// The workers that were already reported.
-    reported: SortedSet<String>,
+    reported: BTreeSet<String>,
 }
 
 impl FailingWorkers {

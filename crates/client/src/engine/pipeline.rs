@@ -7,9 +7,9 @@
 //!      └─────────────────┘ after a backoff
 //! ```
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mutirao_sorted::SortedSet;
 use mutirao_wire::time::Backoff;
 
 /// Maximum number of unanswered jobs. This keeps a node busy while it syncs its disk. The answers fit into the system's
@@ -45,10 +45,10 @@ pub struct SendWindow {
     /// First job that was never sent.
     next: usize,
     /// Jobs to send again.
-    to_resend: SortedSet<usize>,
-    in_flight: SortedSet<usize>,
+    to_resend: BTreeSet<usize>,
+    in_flight: BTreeSet<usize>,
     /// Jobs that were sent over a lost connection. The node may already have them.
-    in_doubt: SortedSet<usize>,
+    in_doubt: BTreeSet<usize>,
     window: usize,
     /// The window size after a backoff.
     pub small_window: usize,
@@ -171,7 +171,7 @@ impl SendWindow {
     }
 
     /// The jobs that a node may have stored without confirming it.
-    pub fn in_doubt(&self) -> &SortedSet<usize> {
+    pub fn in_doubt(&self) -> &BTreeSet<usize> {
         &self.in_doubt
     }
 
@@ -291,8 +291,8 @@ mod tests {
         fn every_job_gets_one_outcome(total in 0_usize..200, answers in prop::collection::vec(0_u8..8, 0..2000)) {
             let mut jobs = SendWindow::new(total);
             let mut answers = answers.into_iter();
-            let mut at_node = SortedSet::new();
-            let mut refused = SortedSet::new();
+            let mut at_node = BTreeSet::new();
+            let mut refused = BTreeSet::new();
             let mut rounds = 0;
             while !jobs.is_done() {
                 rounds += 1;

@@ -6,7 +6,6 @@ use std::io;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Address, Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
@@ -138,7 +137,7 @@ pub fn collect_results<T>(
     let mut pending = BTreeMap::<usize, (JobId, T)>::new();
     let mut counts = OutcomeCounts::default();
     // For each job, the masters that do not know it. Such jobs are held back until the next master is asked.
-    let mut not_found_at = SortedMap::<usize, Vec<Address>>::new();
+    let mut not_found_at = BTreeMap::<usize, Vec<Address>>::new();
     let mut held = Vec::<usize>::new();
     let mut switched_at = Instant::now();
     let mut late_failures = 0;

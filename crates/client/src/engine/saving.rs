@@ -1,6 +1,7 @@
 //! Downloads a finished job's outputs, and writes them to a stream, the `--output` paths or a directory. An error means
 //! that some output is missing; the rest has been written.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -11,7 +12,6 @@ use mutirao_files::local::with_path;
 use mutirao_files::project::PARENT;
 use mutirao_files::{MAX_ENTRIES, TreeNode, TreePath};
 use mutirao_os::PROGRAM;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{Address, JobId, Json, Stream};
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,7 @@ pub struct JobDescription {
 
 /// The file transfer connections to each master, which stay open from one job to the next.
 #[derive(Default)]
-pub struct FileLinkPools(SortedMap<Address, Arc<LinkPool>>);
+pub struct FileLinkPools(BTreeMap<Address, Arc<LinkPool>>);
 
 impl FileLinkPools {
     /// Opens a job's outputs on `master`, which must have just reported that job.

@@ -10,7 +10,6 @@ use std::io;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::{Address, Body, ErrorCode, JobId, JobRef, Message, RequestId};
 
@@ -106,7 +105,7 @@ pub struct JobSubmitter<T> {
     /// Whether the interrupted run has sent jobs to several masters.
     was_split: bool,
     /// Jobs that a master may have received before it became unavailable. They must not be sent to any other master.
-    held: SortedMap<usize, Address>,
+    held: BTreeMap<usize, Address>,
     /// When a master last accepted a job or reported a full queue, or else when the current wait began.
     last_progress: Instant,
     give_up_after: Duration,
@@ -130,7 +129,7 @@ impl<T> JobSubmitter<T> {
             bytes: 0,
             verdicts: Vec::new(),
             maybe_submitted: Vec::new(),
-            held: SortedMap::new(),
+            held: BTreeMap::new(),
             last_progress: Instant::now(),
             give_up_after,
         }
@@ -337,7 +336,7 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use crate::scripted::{peer, submit as job};
-    use mutirao_sorted::SortedSet;
+    use std::collections::BTreeSet;
     use mutirao_wire as wire;
     use mutirao_wire::{ErrorAnswer, JobAnswer, JobOptions, JobTask};
 
@@ -370,8 +369,8 @@ mod tests {
 
     /// Starts a fake node that follows the script and then repeats its last action. Returns its address and the keys of
     /// the jobs that it has accepted.
-    fn node(script: Vec<NodeAction>) -> (Address, Arc<Mutex<SortedSet<String>>>) {
-        let has = Arc::<Mutex<SortedSet<String>>>::default();
+    fn node(script: Vec<NodeAction>) -> (Address, Arc<Mutex<BTreeSet<String>>>) {
+        let has = Arc::<Mutex<BTreeSet<String>>>::default();
         let keys = Arc::clone(&has);
         let mut nth = 0;
         let address = peer(move |mut stream| {

@@ -3,10 +3,10 @@
 //! A job on a slot that was lent within the cluster is charged only by its own master, so the totals of several masters
 //! can be added up.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mutirao_queue::history::usage::{RunJob, StoredUsage};
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::accounting::AccountingQuery;
 use mutirao_wire::{Body, ServerId};
@@ -49,7 +49,7 @@ impl HistoryHandler<'_> {
         let now = self.own.now;
         self.queue.report_running();
         self.charge_reported();
-        let mut guests = SortedSet::new();
+        let mut guests = BTreeSet::new();
         for guest in self.slots.iter().flat_map(|slots| slots.guest_runs(now)) {
             if !guest.is_unconfirmed {
                 self.history.usage.charge_guest(&guest.view, &guest.neighbour, guest.gpus, now);

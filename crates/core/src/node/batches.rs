@@ -4,10 +4,10 @@
 //! peers marks those for which it has accepted jobs. Every master therefore knows which jobs of a batch are missing,
 //! even while another master is down. What users set for a batch is a shared value too, which is deleted with the batch.
 
-use std::collections::VecDeque;
+
+use std::collections::{VecDeque, BTreeSet};
 
 use mutirao_peers::values::{SharedValues, ValueTable};
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::WriteSeq;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::batch::{BatchAnswer, BatchChange, Gaps, MAX_MARKS, PART_PREFIX, Part, marked_batch};
@@ -28,12 +28,12 @@ pub(super) struct BatchSyncState {
     /// The sequence number of the last processed change to the shared values.
     last_read: u64,
     /// The batches whose entries in the shared key-value store have changed, but have not been passed to the queue yet.
-    pub(super) unread: SortedSet<BatchName>,
+    pub(super) unread: BTreeSet<BatchName>,
     /// Whether this master has had any peer since startup.
     has_peers: bool,
     /// The batches whose settings this master deletes once the batch is gone: it has stored them, or has had jobs of
     /// the batch. Any other master may hear of the settings before it hears of the batch.
-    controlled: SortedSet<BatchName>,
+    controlled: BTreeSet<BatchName>,
 }
 
 impl BatchHandler<'_> {

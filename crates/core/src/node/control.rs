@@ -3,8 +3,9 @@
 //!
 //! A *drain mark* is the shared value that records that an operator has drained a node.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_loans::whole::RecallRefusal;
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::text::counted;
@@ -212,7 +213,7 @@ impl ControlHandler<'_> {
     }
 
     /// Finds workers by id, short id or name, among those that are in the farm, on loan or drained.
-    fn find_workers(&self, query: &ServerId, wants_drained: bool) -> SortedSet<&ServerId> {
+    fn find_workers(&self, query: &ServerId, wants_drained: bool) -> BTreeSet<&ServerId> {
         let on_loan =
             || self.loans.iter().flat_map(|loans| loans.lent().chain(loans.borrowed_workers())).map(|(id, _)| id);
         let current = || self.farm.ids().chain(on_loan());
@@ -220,8 +221,8 @@ impl ControlHandler<'_> {
             return [id].into();
         }
         let fits = |id: &&ServerId| [id.tag(), self.farm.name_of(id)].contains(&query.as_str());
-        let found: SortedSet<&ServerId> = current().filter(fits).collect();
-        let drained: SortedSet<&ServerId> = self.farm.drained().filter(fits).collect();
+        let found: BTreeSet<&ServerId> = current().filter(fits).collect();
+        let drained: BTreeSet<&ServerId> = self.farm.drained().filter(fits).collect();
         // A drained worker that has left must not shadow a newer worker with the same name.
         if found.is_empty() || (wants_drained && found.is_disjoint(&drained) && !drained.is_empty()) {
             drained
@@ -232,8 +233,8 @@ impl ControlHandler<'_> {
 
     /// Finds masters by id, short id, name or address, among this master, those that share its drain marks, and drained
     /// ones.
-    fn find_masters(&self, query: &str, now: Time) -> SortedMap<ServerId, ControlTarget> {
-        let mut found = SortedMap::new();
+    fn find_masters(&self, query: &str, now: Time) -> BTreeMap<ServerId, ControlTarget> {
+        let mut found = BTreeMap::new();
         let drained = self.drains.masters.iter().map(|(id, name)| (id.clone(), name.clone(), None));
         let own_address = self.directory().address_on(LinkId::OWN);
         let own = (self.own.identity.server_id.clone(), self.own.identity.name.clone(), Some(own_address));
@@ -257,7 +258,7 @@ impl ControlHandler<'_> {
         let lends_here = || self.slots.iter().flat_map(|slots| slots.find_workers(control.worker.as_str()));
         let is_release = control.action == ControlAction::Release;
         let workers = if workers.is_empty() && is_release { lends_here().collect() } else { workers };
-        let mut found: SortedMap<_, _> = workers.into_iter().map(|id| (id.clone(), ControlTarget::Worker)).collect();
+        let mut found: BTreeMap<_, _> = workers.into_iter().map(|id| (id.clone(), ControlTarget::Worker)).collect();
         let mut kind = "workers";
         if found.is_empty() {
             found = self.find_masters(control.worker.as_str(), now);

@@ -5,10 +5,10 @@
 //! machine with backoff, down to once a second. One feature may then stall, but the rest of the node keeps running,
 //! obeys signals and does not use up a core.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::Input;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::ring_set::earlier;
 use mutirao_state_machine::{JobNumber, LogLevel, StateMachine};
 use mutirao_wire::time::{Backoff, Seconds, Time};
@@ -36,7 +36,7 @@ pub(super) struct TickMonitor {
     /// The end of the last detected process suspension. Lateness before this time is not counted a second time.
     compensated_until: Time,
     /// The state machines that are being throttled, by name.
-    stuck: SortedMap<&'static str, StuckMachine>,
+    stuck: BTreeMap<&'static str, StuckMachine>,
     /// Describes a state machine that was still due after the last tick.
     pub(super) stall: Option<String>,
     /// The value of `Queue::progress_marker` after the last tick, to detect ticks in which the queue makes no progress.

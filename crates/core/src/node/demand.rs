@@ -1,10 +1,10 @@
 //! Reports demand to the loans state machine: how many jobs are waiting, for which services, and whether local workers
 //! can run them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mutirao_loans::whole::{MAX_NEEDS, Saturation, ServiceDemand};
-use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::Time;
 
@@ -93,11 +93,11 @@ impl DemandReporter<'_> {
         let matcher = self.scheduler.matcher(self.queue, self.farm);
         let mut waiting = self.queue.shares().waiting_services(|class| matcher.would_borrowing_help(class));
         if waiting.len() > MAX_NEEDS {
-            waiting.order_by(|(one, few), (other, many)| many.cmp(few).then_with(|| one.cmp(other)));
+            waiting.sort_by(|(one, few), (other, many)| many.cmp(few).then_with(|| one.cmp(other)));
             waiting.truncate(MAX_NEEDS);
-            waiting.order();
+            waiting.sort();
         }
-        let mut stranded: SortedSet<&ServiceName> = waiting.iter().map(|(service, _)| service).collect();
+        let mut stranded: BTreeSet<&ServiceName> = waiting.iter().map(|(service, _)| service).collect();
         for service in self.farm.local_services() {
             // Stop early, because the first few workers usually offer all services.
             if stranded.is_empty() {

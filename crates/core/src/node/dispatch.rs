@@ -4,9 +4,10 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+
 use mutirao_queue::queue::Queue;
 use mutirao_scheduler::{OtherMasters, Scheduler};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::series::SlotReport;
@@ -25,7 +26,7 @@ pub(super) struct DispatchState {
     /// Whether a job may have become ready since jobs were last assigned.
     pub(super) may_assign: bool,
     /// Attempts whose results are not on disk yet. Each is acknowledged to its worker after the write.
-    pub(super) unacknowledged: SortedMap<JobNumber, Vec<Attempt>>,
+    pub(super) unacknowledged: BTreeMap<JobNumber, Vec<Attempt>>,
     /// The BURY requests for successors. Each is handled once it is known whether its job has started.
     pub(super) deferred_buries: Vec<(JobNumber, Reply)>,
 }

@@ -5,7 +5,6 @@
 //! the connection cancels it.
 
 use mutirao_farm::calls::{CallCandidate, CallKey, CallRoute};
-use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::{RequestFailure, RequestOutcome, RequestPolicy};
 use mutirao_wire::gossip::Profile;
@@ -39,7 +38,7 @@ impl CallHandler<'_> {
         let in_service = masters.filter(|master| !self.drains.has_master(master));
         let mut offering: Vec<_> = in_service.filter_map(|master| Some((master, members.distant(master)?))).collect();
         offering.retain(|(_, profile)| profile.services.contains(&call.service));
-        offering.order_by_key(|(_, profile)| profile.load.cpu);
+        offering.sort_by_key(|(_, profile)| profile.load.cpu);
         let candidate = |(master, profile): (&ServerId, &Profile)| CallCandidate {
             server_id: master.clone(),
             route: CallRoute::Distant(Box::new(profile.address.clone())),

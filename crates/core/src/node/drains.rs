@@ -4,9 +4,9 @@
 //! The master that receives the request applies it immediately and persists it afterwards, so that even a master with a
 //! failing disk can be drained.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LogLevel;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
@@ -19,9 +19,9 @@ use super::subjects::ControlHandler;
 #[derive(Debug, Default)]
 pub(super) struct DrainMarks {
     /// The drain marks as last read from the shared key-value store.
-    stored: SortedMap<ServerId, DrainMark>,
+    stored: BTreeMap<ServerId, DrainMark>,
     /// The drained masters, which may include this one, with their names.
-    pub(super) masters: SortedMap<ServerId, String>,
+    pub(super) masters: BTreeMap<ServerId, String>,
 }
 
 impl DrainMarks {
@@ -46,7 +46,7 @@ impl ControlHandler<'_> {
                 mark.key() == **key && mark.at.as_ref().is_none_or(|at| at == self.own.identity.server_id.as_str());
             counts.then_some((ServerId::new(mark.id.as_str())?, mark))
         });
-        let marks: SortedMap<ServerId, DrainMark> = marks.collect();
+        let marks: BTreeMap<ServerId, DrainMark> = marks.collect();
         let before = std::mem::replace(&mut self.drains.stored, marks.clone());
         for (id, mark) in before.iter().filter(|(id, _)| !marks.contains_key(*id)) {
             self.apply_mark(id, mark, false, now);

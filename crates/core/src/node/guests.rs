@@ -2,7 +2,6 @@
 //! come from the slot-lending state machine, and finished ones from the history.
 
 use mutirao_loans::slots::{LendingRule, SlotLoans};
-use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::RunId;
 use mutirao_wire::guests::{GuestView, GuestsAnswer, GuestsQuery, NeighbourView};
 use mutirao_wire::time::Time;
@@ -44,7 +43,7 @@ impl Explainer<'_> {
             self.history.inbound_neighbours(now.since(self.own.started), now).filter(is_gone).take(MAX_DISCONNECTED);
         let mut all: Vec<NeighbourView> = gone.map(|(_, view)| view).collect();
         all.extend(present.into_iter().map(|(_, view)| view));
-        all.order_by_key(|view| view.is_connected);
+        all.sort_by_key(|view| view.is_connected);
         let mut bytes = 0;
         all.retain(|view| {
             bytes += view.to_text().len() + 1;

@@ -4,6 +4,7 @@
 //! A worker's *epoch* is a version number that rises as the worker is moved between masters, so that stale messages can
 //! be recognised.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mutirao_loans::slots::{LendingRule, SlotLoans};
@@ -11,7 +12,6 @@ use mutirao_loans::whole::{
     IncomingLoanRequest, LendCandidate, ProposalFailure, ProposalId, WorkerLoans, borrower_address,
 };
 use mutirao_peers::registry::Registry;
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{LinkId, StateMachine};
 use mutirao_wire::time::{Seconds, Time};
@@ -258,7 +258,7 @@ impl Lending<'_> {
         let own = group.loans_of(&self.own.identity.server_id);
         // Report a worker lent outside the group as being at home, so that its leftover ledger entry is ended at once.
         // Such borrowers do not renew leases, so the ledger cannot show whether the worker is still away.
-        let of_member: SortedSet<&ServerId> =
+        let of_member: BTreeSet<&ServerId> =
             own.iter().filter(|loan| group.has_member(&loan.borrower)).map(|loan| &loan.worker).collect();
         let here = |worker: &ServerId| !of_member.contains(worker) || self.farm.is_borrowed(worker) == Some(false);
         loans.reconcile_with_ledger(&own, here, now);

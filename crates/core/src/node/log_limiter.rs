@@ -6,9 +6,9 @@
 //!   in total       400 a second; during a sustained flood, 20 and the count of the rest
 //! ```
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LogLevel, Outbox, StateMachine};
 use mutirao_wire::facts::{EventDetail, Facts};
 use mutirao_wire::log_text::LOAN_MESSAGE;
@@ -96,14 +96,14 @@ impl WindowCounter {
 /// The rate limiter for log lines and events.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct LogLimiter {
-    by_category: SortedMap<LogCategory, WindowCounter>,
+    by_category: BTreeMap<LogCategory, WindowCounter>,
     total: WindowCounter,
     out: Outbox<()>,
 }
 
 impl Default for LogLimiter {
     fn default() -> LogLimiter {
-        LogLimiter { by_category: SortedMap::new(), total: WindowCounter::new(LogLevel::Info), out: Outbox::default() }
+        LogLimiter { by_category: BTreeMap::new(), total: WindowCounter::new(LogLevel::Info), out: Outbox::default() }
     }
 }
 

@@ -4,9 +4,9 @@
 //! loopback host in it is replaced by the host at which that machine reached this one. A peer that listens only on
 //! loopback has no such address, so handlers check [`NodeOutbox::can_reach`] before they send anybody there.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Config, LinkId};
 use mutirao_wire::{Address, Body, Host, MoveKind};
 
@@ -17,7 +17,7 @@ use super::outbox::NodeOutbox;
 pub(super) struct LoopbackTranslator {
     advertised: Option<Host>,
     /// The ports of this node's loopback peers, and whether each peer listens only on loopback.
-    peers: SortedMap<u16, bool>,
+    peers: BTreeMap<u16, bool>,
 }
 
 /// The message explaining that a master listens only on loopback, and how to fix that.
@@ -27,7 +27,7 @@ pub(super) fn loopback_only_hint(name: &str) -> String {
 
 impl LoopbackTranslator {
     pub(super) fn new(config: &Config) -> LoopbackTranslator {
-        LoopbackTranslator { advertised: config.advertise.clone().map(|address| address.host), peers: SortedMap::new() }
+        LoopbackTranslator { advertised: config.advertise.clone().map(|address| address.host), peers: BTreeMap::new() }
     }
 
     pub(super) fn record_peer(&mut self, port: u16, is_closed: bool) {

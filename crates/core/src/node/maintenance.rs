@@ -13,9 +13,9 @@
 //! A worker that is handed over keeps its owner. Its new host treats it as an orphan, and sends it back once the owner
 //! is alive and not drained. Each step is derived from the current state, so the handover resumes after a restart.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_state_machine::LogLevel;
 use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
@@ -48,7 +48,7 @@ pub(super) struct Maintenance {
     /// The shutdown deadline, once this master has been told to stop.
     shutdown_deadline: Option<Time>,
     /// The number of handover attempts for each worker, and the time of the last one.
-    handovers: SortedMap<ServerId, (usize, Time)>,
+    handovers: BTreeMap<ServerId, (usize, Time)>,
     /// The number of lent workers that have been recalled.
     recalled: usize,
     /// After a restart with unfinished jobs, the time until which workers are expected to reconnect.
@@ -155,7 +155,7 @@ impl ControlHandler<'_> {
                 self.farm.send_to_owner(&worker, &owner, epoch, address, now);
             }
         }
-        hosts.order();
+        hosts.sort();
         for worker in own {
             let (tries, last) = self.maintenance.handovers.get(&worker).map_or((0, None), |it| (it.0, Some(it.1)));
             if tries >= MAX_HANDOVER_TRIES || last.is_some_and(|last| now < last + HANDOVER_RETRY_DELAY) {

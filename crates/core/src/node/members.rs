@@ -7,9 +7,10 @@
 //! masters to which this node sends no heartbeats. In larger clusters, gossip determines the status, and members get no
 //! regular heartbeats.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_peers::gossip::GossipMember;
 use mutirao_peers::peer::GossipStatus;
-use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_state_machine::{FULL_MESH_LIMIT, LinkId};
 use mutirao_wire::facts::Facts;
 use mutirao_wire::gossip::{State, WebServer};
@@ -27,7 +28,7 @@ pub(super) struct MembershipState {
     /// Whether the cluster is large enough that gossip replaces heartbeats between masters.
     pub(super) is_large: bool,
     /// Each member's status as last published in an event.
-    published: SortedMap<ServerId, Status>,
+    published: BTreeMap<ServerId, Status>,
     next_heartbeat: Time,
     /// Whether this node is the leader, and its services with their methods, as last sent in heartbeats. Gossip does
     /// not carry these.
@@ -91,19 +92,19 @@ impl<'a> ClusterMembers<'a> {
                 .rows()
                 .filter(|row| row.status != Status::Unknown || (row.last_error.is_some() && !is_gone(&row.address)))
         };
-        let monitored: SortedSet<&ServerId> = rows().flat_map(|row| &row.server_id).collect();
-        let mut taken: SortedSet<&Address> = rows().map(|row| &row.address).collect();
+        let monitored: BTreeSet<&ServerId> = rows().flat_map(|row| &row.server_id).collect();
+        let mut taken: BTreeSet<&Address> = rows().map(|row| &row.address).collect();
         taken.insert(&gossip.own().profile.address);
         let mut added: Vec<&GossipMember> =
             self.other_members().filter(|it| !monitored.contains(&it.server_id)).collect();
-        added.order_by_key(|member| (!member.state.is_live(), now.since(member.since)));
+        added.sort_by_key(|member| (!member.state.is_live(), now.since(member.since)));
         added.retain(|member| taken.insert(&member.profile.address));
         entries.retain(|row| {
             let is_match = |it: &&GossipMember| it.profile.address == row.address || it.server_id.as_str() == row.key;
             row.status != Status::Unknown || !added.iter().any(is_match)
         });
         entries.extend(added.into_iter().map(|member| self.entry_of(member, now)));
-        entries.order_by(|one, other| one.key.cmp(&other.key));
+        entries.sort_by(|one, other| one.key.cmp(&other.key));
         for entry in entries.iter_mut().filter(|it| it.server_id.as_ref().is_some_and(|id| self.drains.has_master(id)))
         {
             // Clear the load score, so that no client is redirected to the drained master.
@@ -312,7 +313,7 @@ impl Peers<'_> {
             // Keep sending heartbeats to the masters with which this one has worker loans, because heartbeats renew the
             // loans between groups.
             let partners = self.loans.iter().flat_map(|loans| loans.lent().chain(loans.borrowed_workers()));
-            for partner in partners.map(|(_, master)| master).collect::<SortedSet<_>>() {
+            for partner in partners.map(|(_, master)| master).collect::<BTreeSet<_>>() {
                 self.registry.heartbeat_now(partner, None, now);
             }
         }

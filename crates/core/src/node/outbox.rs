@@ -3,11 +3,11 @@
 //! A handler cannot call the node. Work that needs the whole node is queued as a [`FollowUp`], which the node carries
 //! out after the handler returns and before the next effect of any state machine.
 
-use std::collections::VecDeque;
+
+use std::collections::{VecDeque, BTreeMap};
 
 use mutirao_loans::course::PendingCourseRequest;
 use mutirao_queue::history::classify;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::links::{LinkTable, Reply};
 use mutirao_state_machine::{Config, LinkId, LogLevel, Outbox, Output, StateMachine};
 use mutirao_wire::facts::EventDetail;
@@ -36,7 +36,7 @@ pub(super) struct NodeOutbox {
     /// Heartbeats answered since the start.
     pub(super) heartbeats: u64,
     /// Requests in the course's 2026/2 protocol that are waiting for the farm or the queue to answer.
-    suspended: SortedMap<(LinkId, RequestId), PendingCourseRequest>,
+    suspended: BTreeMap<(LinkId, RequestId), PendingCourseRequest>,
 }
 
 /// Work that a handler defers to the node.

@@ -4,10 +4,9 @@
 //! Chunks are numbered in order of arrival, and each reader's cursor is the first chunk that it may still need. The
 //! module `readers` decides when chunks are sent.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::output_cursor::OutputCursor;
 use mutirao_wire::time::Time;
@@ -41,7 +40,7 @@ struct OutputBuffer {
     /// The number of the first chunk.
     first: u64,
     bytes: usize,
-    readers: SortedMap<String, ReaderPosition>,
+    readers: BTreeMap<String, ReaderPosition>,
     /// When the job was first seen to have finished.
     ended: Option<Time>,
 }
@@ -63,7 +62,7 @@ impl OutputBuffer {
 /// The buffered output of all jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct OutputBuffers {
-    jobs: SortedMap<JobNumber, OutputBuffer>,
+    jobs: BTreeMap<JobNumber, OutputBuffer>,
     bytes: usize,
 }
 

@@ -2,12 +2,12 @@
 //! master counts the waiting jobs that they could run, and tells those jobs' users what they are waiting for. Nothing
 //! is persisted, because login nodes keep polling.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_conventions::software;
 use mutirao_queue::queue::JobClassId;
 use mutirao_scheduler::JobRequirements;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::{MAX_WORKER_RESOURCES, WorkerResources};
@@ -71,7 +71,7 @@ pub struct AllocationBacklog {
     pub first: BacklogShare,
     pub further: Vec<BacklogShare>,
     /// Those of the workers named in the login node's request that are connected to this master, by name.
-    pub workers: SortedMap<String, ConnectedWorker>,
+    pub workers: BTreeMap<String, ConnectedWorker>,
 }
 
 /// The waiting jobs that count towards one kind of pending worker.
@@ -169,8 +169,8 @@ impl CoreView<'_> {
     pub fn backlog(self, pending_workers: &[PendingWorker], names: &[String], now: Time) -> AllocationBacklog {
         let queue = &self.node().queue;
         let matcher = self.node().waits().matcher();
-        let mut queue_capacities = SortedMap::new();
-        let mut batch_capacities = SortedMap::new();
+        let mut queue_capacities = BTreeMap::new();
+        let mut batch_capacities = BTreeMap::new();
         // Workers are counted in millionths, because jobs of several classes can share one.
         let mut shares = vec![(BacklogShare::default(), 0u64); pending_workers.len()];
         for (class, count, _) in queue.shares().startable() {
@@ -199,8 +199,8 @@ impl CoreView<'_> {
         AllocationBacklog { first, further: shares.collect(), workers: self.connected_workers(names, now) }
     }
 
-    fn connected_workers(self, names: &[String], now: Time) -> SortedMap<String, ConnectedWorker> {
-        let mut connected = SortedMap::new();
+    fn connected_workers(self, names: &[String], now: Time) -> BTreeMap<String, ConnectedWorker> {
+        let mut connected = BTreeMap::new();
         let mut after = None;
         let mut has_more = !names.is_empty();
         while has_more {

@@ -13,9 +13,9 @@
 //! After a master restart, a worker may reconnect before the client does. Its output is then buffered, and not
 //! acknowledged, until the client returns.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::output_cursor::OutputCursor;
 use mutirao_wire::slots::SlotMessage;
@@ -63,17 +63,17 @@ struct LaggingReader {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct OutputReaders {
     /// The client links that are congested, and since when.
-    slow: SortedMap<LinkId, Time>,
+    slow: BTreeMap<LinkId, Time>,
     pub(super) buffers: OutputBuffers,
-    lagging: SortedMap<JobNumber, Vec<LaggingReader>>,
+    lagging: BTreeMap<JobNumber, Vec<LaggingReader>>,
     next_replay: Time,
     next_expiry: Time,
     /// Output acknowledgements that are withheld because a client is slow, each with the worker's link.
-    held_acks: SortedMap<JobNumber, (LinkId, OutputTaken)>,
+    held_acks: BTreeMap<JobNumber, (LinkId, OutputTaken)>,
     /// The jobs whose text-only clients have been warned that invalid UTF-8 is replaced.
-    warned: SortedSet<JobNumber>,
+    warned: BTreeSet<JobNumber>,
     /// Output from restored jobs, kept until their clients reconnect.
-    kept: SortedMap<JobNumber, Vec<JobOutput>>,
+    kept: BTreeMap<JobNumber, Vec<JobOutput>>,
 }
 
 /// The warning sent on standard error to clients that accept only text.
@@ -202,13 +202,13 @@ impl JobHandler<'_> {
     }
 
     /// Sends buffered output to lagging clients, if a round is due. Returns the jobs for which any was sent.
-    fn replay_all(&mut self) -> SortedSet<JobNumber> {
-        let mut served = SortedSet::new();
+    fn replay_all(&mut self) -> BTreeSet<JobNumber> {
+        let mut served = BTreeSet::new();
         if self.readers.lagging.is_empty() || self.own.now < self.readers.next_replay {
             return served;
         }
         self.readers.next_replay = self.own.now + REPLAY_INTERVAL;
-        let mut sent = SortedMap::<LinkId, usize>::new();
+        let mut sent = BTreeMap::<LinkId, usize>::new();
         for (number, mut readers) in std::mem::take(&mut self.readers.lagging) {
             readers.retain_mut(|reader| {
                 let before = reader.next;

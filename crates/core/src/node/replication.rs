@@ -2,7 +2,6 @@
 //! them.
 
 use mutirao_queue::replication::Replicator;
-use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, CopyRequest, ErrorAnswer, ErrorCode, JobRef, ServerId, Submit};
@@ -20,7 +19,7 @@ impl ReplicationHandler<'_> {
         let mut found: Vec<_> = masters.map(|it| (it.presence.server_id.clone(), it.address.clone())).collect();
         // Prefer masters that are not drained, then those on another machine and therefore another disk. Taking the
         // next id after our own spreads the replicas over all masters.
-        found.order_by_key(|(id, address)| {
+        found.sort_by_key(|(id, address)| {
             (self.drains.has_master(id), address.host == own.host, id < own_id, id.clone())
         });
         let new = || Box::new(Replicator::new(own_id.clone(), &self.own.config, self.queue, now));

@@ -14,8 +14,9 @@
 //! The roster stores nothing, because a table that several state machines wrote would tie them together, and none
 //! could be model-checked alone.
 
+use std::collections::BTreeMap;
+
 use mutirao_loans::whole::{LoanCounts, WorkerLoans};
-use mutirao_sorted::SortedMap;
 use mutirao_wire::slots::LoanSide;
 use mutirao_wire::{BorrowedWorker, Epoch, ReportNames, ServerId, Terms, WorkerAlive, WorkersReport};
 
@@ -76,7 +77,7 @@ impl WorkerRoster<'_> {
     /// The lent workers, and then the borrowed ones.
     fn on_loan(&self) -> impl Iterator<Item = (&ServerId, BorrowedWorker)> {
         let lent = self.lent().map(|(id, borrower)| (id, BorrowedWorker { out: true, peer: borrower.to_string() }));
-        let borrowed: SortedMap<&ServerId, &str> = self.farm.owners().chain(self.arriving()).collect();
+        let borrowed: BTreeMap<&ServerId, &str> = self.farm.owners().chain(self.arriving()).collect();
         lent.chain(borrowed.into_iter().map(|(id, owner)| (id, BorrowedWorker { out: false, peer: owner.to_owned() })))
     }
 

@@ -1,10 +1,10 @@
 //! Applies the settings agreed by the consensus group, which override this node's own options.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_loans::slots::{SlotConfig, SlotPolicy};
 use mutirao_loans::whole::{Lend, LoanConfig};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LoadConfig, LogLevel};
 use mutirao_wire::{Permille, SettingName, for_each_setting};
 
@@ -14,7 +14,7 @@ use super::subjects::GroupHandler;
 #[derive(Debug, Default)]
 pub(super) struct SettingSources {
     /// The settings that the group has agreed on.
-    agreed: SortedMap<SettingName, u64>,
+    agreed: BTreeMap<SettingName, u64>,
     /// This node's own options for loans. Its other options are in its `Config`.
     pub(super) loan_options: LoanConfig,
     /// This node's own options for slot lending.

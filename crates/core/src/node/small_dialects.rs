@@ -1,9 +1,9 @@
 //! Handles the minor classroom dialects, "version 1.0" and tasks piggybacked on heartbeats, both as a master and as a
 //! peer. See docs/protocol/variants.md.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LinkId, Outbox, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::version1::{Line, OFFLINE_AFTER, Version1Message, error, registration_ack};
@@ -23,8 +23,8 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Default)]
 pub(super) struct Version1Workers {
     /// Each registered worker, and the time at which it times out.
-    online: SortedMap<LinkId, (ServerId, Time)>,
-    reconnections: SortedMap<ServerId, u64>,
+    online: BTreeMap<LinkId, (ServerId, Time)>,
+    reconnections: BTreeMap<ServerId, u64>,
     check: Option<Time>,
     out: Outbox<LinkId>,
 }

@@ -1,11 +1,10 @@
 //! Monitoring statistics, and the answers to HELLO, WORKERS, STATS and DOCTOR. Their cost grows with the number of
 //! peers, workers and methods, but not with the number of jobs.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::time::Duration;
 
 use mutirao_queue::queue::{Queue, ServiceCounts};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, UdpState};
@@ -90,7 +89,7 @@ impl StatusReporter<'_> {
     /// Answers STATS with `FAILING`, listing each failing worker once.
     pub(super) fn failing(&mut self, reply: &Reply, now: Time) {
         let all = self.scheduler.failing_workers(self.queue, now).chain(self.farm.quarantined());
-        let by_worker: SortedMap<_, _> = all.map(|it| (it.worker.clone(), it)).collect();
+        let by_worker: BTreeMap<_, _> = all.map(|it| (it.worker.clone(), it)).collect();
         let workers = by_worker.into_values().take(MAX_FAILING).collect();
         self.outbox.reply(reply, Body::FailingAnswer(Box::new(FailingAnswer { workers })));
     }

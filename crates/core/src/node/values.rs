@@ -7,12 +7,11 @@
 //! Requests on one link take effect in order, so a client can read its own writes without waiting for them to be
 //! acknowledged.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
 use mutirao_peers::values::{SharedValues, ValueRefusal, ValueTable};
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::shared::{
@@ -45,14 +44,14 @@ pub(super) struct ValueClients {
     /// drain, the second element is the answer to send afterwards.
     writers: VecDeque<(Option<Reply>, Option<Box<ControlAnswer>>)>,
     /// The keys of the pending writes that this node has made itself.
-    pub(super) internal_writes: SortedSet<String>,
+    pub(super) internal_writes: BTreeSet<String>,
     pub(super) has_internal_write_failed: bool,
     /// For each link with pending writes: their number, and the requests queued behind them.
-    writing: SortedMap<LinkId, (usize, Vec<(Reply, Body)>)>,
+    writing: BTreeMap<LinkId, (usize, Vec<(Reply, Body)>)>,
     held: usize,
     /// Each link's upload in progress: the key, the bytes so far, and when the last piece arrived.
-    uploads: SortedMap<LinkId, (String, Vec<u8>, Time)>,
-    watchers: SortedMap<LinkId, ValueWatcher>,
+    uploads: BTreeMap<LinkId, (String, Vec<u8>, Time)>,
+    watchers: BTreeMap<LinkId, ValueWatcher>,
 }
 
 /// A `WATCH` client's position in the table's change sequence. Changes are not buffered per client, so a slow reader

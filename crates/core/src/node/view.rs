@@ -544,7 +544,7 @@ impl<'a> CoreView<'a> {
 
     /// The file sets that hold the inherited environment variables of the jobs being replicated to `to` along with
     /// `set`. Includes jobs that will be accepted only once the copy is complete.
-    pub fn variables_to_push(self, set: &SetName, to: &Address) -> mutirao_sorted::SortedSet<ServiceName> {
+    pub fn variables_to_push(self, set: &SetName, to: &Address) -> std::collections::BTreeSet<ServiceName> {
         let numbers = self.node().replicator.iter().flat_map(|replicator| replicator.jobs_to_push(set, to));
         numbers.filter_map(|number| self.node().queue.options_of(number)?.variables.clone()).collect()
     }

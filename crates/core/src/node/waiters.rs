@@ -1,6 +1,7 @@
 //! Tracks the client requests that are waiting for a job to finish or become durable, and times them out.
 
-use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::paged_index::PagedIndex;
 use mutirao_state_machine::ring_set::RingSet;
@@ -55,7 +56,7 @@ pub(super) struct Waiters {
     /// The timeouts of all waits, with one entry per job and distinct deadline.
     deadlines: RingSet<(Time, JobNumber)>,
     /// An index of awaited jobs by client link, for cleaning up when a link closes.
-    by_link: SortedMap<LinkId, RingSet<JobNumber>>,
+    by_link: BTreeMap<LinkId, RingSet<JobNumber>>,
     count: usize,
     /// How many of the clients want the output of their job.
     watching: usize,
@@ -183,8 +184,8 @@ impl Waiters {
             }
             JobWaiters::Many(waiters) => {
                 let taken: Vec<Waiter> = waiters.extract_if(.., |waiter| ready(waiter)).collect();
-                let ends: SortedSet<Time> = waiters.iter().map(|waiter| waiter.until.deadline()).collect();
-                let links: SortedSet<LinkId> = waiters.iter().map(|waiter| waiter.reply.link).collect();
+                let ends: BTreeSet<Time> = waiters.iter().map(|waiter| waiter.until.deadline()).collect();
+                let links: BTreeSet<LinkId> = waiters.iter().map(|waiter| waiter.reply.link).collect();
                 if waiters.is_empty() {
                     self.free_row(number, row);
                 }
@@ -257,11 +258,11 @@ impl StateMachine for Waiters {
             assert_eq!(self.count, all().count());
             assert_eq!(self.watching, all().filter(|(_, waiter)| waiter.output.is_wanted()).count());
             let mut waits: Vec<_> = all().map(|(number, waiter)| (waiter.reply.link, number)).collect();
-            waits.order();
+            waits.sort();
             waits.dedup();
             let listed = self.by_link.iter().flat_map(|(link, jobs)| jobs.iter().map(|number| (*link, *number)));
             let mut listed: Vec<_> = listed.collect();
-            listed.order();
+            listed.sort();
             assert_eq!(waits, listed, "each wait is listed at its link");
             for (at, number) in self.deadlines.iter() {
                 assert!(

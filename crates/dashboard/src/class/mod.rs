@@ -9,9 +9,9 @@ mod report;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::InvalidInput;
 use mutirao_wire::text::counted;
 use report::{FarmReport, ReportedLoan};
@@ -39,8 +39,8 @@ const MAX_MISTAKES: usize = 5;
 pub struct ClassMonitor {
     farms: Vec<ReportingFarm>,
     farms_seen: u64,
-    throughput: SortedMap<u64, u64>,
-    events: SortedMap<u64, DashboardEvent>,
+    throughput: BTreeMap<u64, u64>,
+    events: BTreeMap<u64, DashboardEvent>,
     events_seen: u64,
     events_logged: u64,
 }
@@ -150,7 +150,7 @@ impl ClassMonitor {
             let kind = if after > before { "WORKER_JOINED" } else { "WORKER_LEFT" };
             note(before != after, kind, format!("now has {}", counted(after, "worker")));
         }
-        let mut moved = SortedMap::new();
+        let mut moved = BTreeMap::new();
         for (loan, step) in old.loans.iter().map(|it| (it, -1)).chain(new.loans.iter().map(|it| (it, 1))) {
             moved.entry((loan.out, &loan.peer)).or_insert((loan, 0i64)).1 += step;
         }
@@ -227,7 +227,7 @@ impl ClassMonitor {
     /// Adds a farm's lent and borrowed workers to the state. Lender and borrower compute the same key, so each worker
     /// appears once.
     fn add_loans(&self, farm: &ReportingFarm, state: &mut ClusterState) {
-        let mut counts = SortedMap::new();
+        let mut counts = BTreeMap::new();
         for loan in &farm.report.loans {
             let other = self.peer(farm, loan, state.now);
             // Use the worker's id in its key only if the other farm also reports ids. Otherwise the two farms would

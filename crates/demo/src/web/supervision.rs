@@ -16,7 +16,6 @@ use mutirao_cli_support::exit;
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_client::connection::Connection;
 use mutirao_runtime::Listener;
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::Address;
 use serde_json::{Value, json};
 
@@ -93,7 +92,7 @@ impl WebCluster<'_> {
         let mut order: Vec<usize> = (1..spare).collect();
         // Restart unhealthy servers first. If the new version is broken, repeating the restart then stops at a server
         // that is already down, instead of taking down a healthy one.
-        order.order_by_key(|index| self.members[*index].is_healthy());
+        order.sort_by_key(|index| self.members[*index].is_healthy());
         for index in order {
             let status = self.status()?;
             if (1..self.members.len()).filter(|other| self.is_active(*other, &status)).eq([index]) {

@@ -2,9 +2,9 @@
 //!
 //! Here, an *instance* is a node that can serve a call: this node, a worker or a peer.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::ServerId;
 use mutirao_wire::time::Time;
 
@@ -20,7 +20,7 @@ const MAX_TRACKED: usize = 4096;
 /// The breakers of instances that failed recently.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct CircuitBreakers {
-    failures: SortedMap<ServerId, (u32, Time)>,
+    failures: BTreeMap<ServerId, (u32, Time)>,
 }
 
 impl CircuitBreakers {

@@ -4,7 +4,8 @@
 //! The call to each node is a *part*, which has its own [`CallKey`] and is never retried. A peer's part also covers
 //! that peer's workers. A broadcast continues if its client disconnects, so that it is not left half done.
 
-use mutirao_sorted::{SliceOrder, SortedMap};
+use std::collections::BTreeMap;
+
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::{Seconds, Time};
@@ -32,7 +33,7 @@ pub(super) struct PendingBroadcast {
     reply: Option<Reply>,
     started_at: Time,
     pub(super) deadline: Time,
-    parts: SortedMap<CallKey, (ServerId, CallRoute)>,
+    parts: BTreeMap<CallKey, (ServerId, CallRoute)>,
     answer: BroadcastAnswer,
     /// The sum of [`size`] over the results, at most [`MAX_RESULTS_BYTES`].
     bytes: usize,
@@ -87,7 +88,7 @@ impl CallRouter {
         let reply = Some(reply);
         let deadline = now + request.timeout;
         let mut pending =
-            PendingBroadcast { reply, started_at: now, deadline, parts: SortedMap::new(), answer, bytes: 0 };
+            PendingBroadcast { reply, started_at: now, deadline, parts: BTreeMap::new(), answer, bytes: 0 };
         // Give peers a shorter timeout, so that they give up on unresponsive workers while this node is still waiting.
         let timeout = request.timeout - std::time::Duration::from_millis(request.timeout.as_millis() as u64 / 10);
         let forwarded = Broadcast { timeout, local: true, ..request.clone() };
@@ -156,7 +157,7 @@ impl CallRouter {
     fn answer_broadcasts(&mut self) {
         for PendingBroadcast { reply, mut answer, .. } in self.broadcasts.extract_if(.., |it| it.parts.is_empty()) {
             let Some(reply) = reply else { continue };
-            answer.results.order_by(|one, other| one.server_id.cmp(&other.server_id));
+            answer.results.sort_by(|one, other| one.server_id.cmp(&other.server_id));
             self.out.answer(reply, Body::BroadcastAnswer(Box::new(answer)));
         }
     }
@@ -175,7 +176,7 @@ mod tests {
             let started_at = Time::ZERO;
             let deadline = Time::ZERO;
             let mut pending =
-                PendingBroadcast { reply: None, started_at, deadline, parts: SortedMap::new(), answer, bytes: 0 };
+                PendingBroadcast { reply: None, started_at, deadline, parts: BTreeMap::new(), answer, bytes: 0 };
             for n in 0..nodes {
                 pending.add(ServerId::new(format!("{n:\"<36}")).unwrap(), Ok(Json::string(&"x".repeat(length))));
             }

@@ -1,8 +1,8 @@
 //! Counts the answered calls of each method, for the metrics.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::histogram::Histogram;
 use mutirao_wire::{Call, Place, ServiceName};
 
@@ -25,7 +25,7 @@ pub type CallStatsKey = (Option<(ServiceName, ServiceName)>, Place);
 
 /// The call statistics since startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct CallStatsTable(pub(super) SortedMap<CallStatsKey, Box<CallStats>>);
+pub(super) struct CallStatsTable(pub(super) BTreeMap<CallStatsKey, Box<CallStats>>);
 
 impl CallStatsTable {
     pub(super) fn add(&mut self, call: &Call, place: Place, is_error: bool, took: Duration) {

@@ -21,11 +21,12 @@ mod breaker;
 mod broadcast;
 mod counts;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use breaker::CircuitBreakers;
 use broadcast::PendingBroadcast;
 use counts::CallStatsTable;
 pub use counts::{CallStats, CallStatsKey};
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{LinkId, Outbox, Outcome, RunId, StateMachine};
 use mutirao_wire::inner_call::{InnerCall, MAX_DEPTH};
@@ -147,10 +148,10 @@ struct PendingCall {
 /// The state machine that routes calls and broadcasts, and tracks those in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CallRouter {
-    pending: SortedMap<CallKey, Box<PendingCall>>,
-    deadlines: SortedSet<(Time, CallKey)>,
+    pending: BTreeMap<CallKey, Box<PendingCall>>,
+    deadlines: BTreeSet<(Time, CallKey)>,
     /// An index of calls by client link and instance link, for cleaning up when a link closes.
-    by_link: SortedSet<(LinkId, CallKey)>,
+    by_link: BTreeSet<(LinkId, CallKey)>,
     breakers: CircuitBreakers,
     counts: CallStatsTable,
     broadcasts: Vec<PendingBroadcast>,

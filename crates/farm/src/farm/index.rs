@@ -4,7 +4,8 @@
 //! program and its next version, even if it has many workers. Each variant keeps its workers sorted by load. Finding
 //! the best worker for a method therefore compares only the first worker of each variant.
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_wire::slots::is_confined;
 use mutirao_wire::{MAX_METHODS, MAX_SERVICES, ServiceName, ServiceOffer};
 
@@ -50,24 +51,24 @@ struct VariantEntry {
     quarantined: u64,
     draining: u64,
     reserved: u64,
-    idle: SortedSet<WorkerRank>,
-    callable: SortedSet<WorkerRank>,
+    idle: BTreeSet<WorkerRank>,
+    callable: BTreeSet<WorkerRank>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct ServiceEntry {
-    variants: SortedSet<VariantId>,
+    variants: BTreeSet<VariantId>,
     /// The callable methods of all variants combined. `None` if no worker is connected.
     merged: Option<ServiceOffer>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct ServiceIndex {
-    variants: SortedMap<ServiceOffer, VariantId>,
-    entries: SortedMap<VariantId, VariantEntry>,
-    services: SortedMap<ServiceName, ServiceEntry>,
+    variants: BTreeMap<ServiceOffer, VariantId>,
+    entries: BTreeMap<VariantId, VariantEntry>,
+    services: BTreeMap<ServiceName, ServiceEntry>,
     /// The service variants that have a worker with a free slot.
-    available: SortedSet<VariantId>,
+    available: BTreeSet<VariantId>,
     next: u64,
 }
 
@@ -94,8 +95,8 @@ impl ServiceIndex {
             quarantined: 0,
             draining: 0,
             reserved: 0,
-            idle: SortedSet::new(),
-            callable: SortedSet::new(),
+            idle: BTreeSet::new(),
+            callable: BTreeSet::new(),
         };
         self.variants.insert(offer.clone(), variant);
         self.entries.insert(variant, entry);
@@ -223,7 +224,7 @@ impl ServiceIndex {
     /// The best workers for a call, at most `limit`, best first.
     pub(super) fn callable(&self, service: &ServiceName, method: &ServiceName, limit: usize) -> Vec<WorkerKey> {
         let best_ranks = self.entries_of(service, method).flat_map(|entry| entry.callable.iter().take(limit));
-        let ranks: SortedSet<WorkerRank> = best_ranks.copied().collect();
+        let ranks: BTreeSet<WorkerRank> = best_ranks.copied().collect();
         ranks.into_iter().take(limit).map(|(_, _, worker)| worker).collect()
     }
 
@@ -305,7 +306,7 @@ impl ServiceIndex {
     }
 }
 
-fn replace_rank(ranks: &mut SortedSet<WorkerRank>, old: Option<WorkerRank>, new: Option<WorkerRank>) {
+fn replace_rank(ranks: &mut BTreeSet<WorkerRank>, old: Option<WorkerRank>, new: Option<WorkerRank>) {
     if old == new {
         return;
     }
@@ -324,9 +325,9 @@ fn merge_offers(name: &ServiceName, offers: &[&ServiceOffer]) -> Option<ServiceO
         return None;
     }
     let any = offers.iter().any(|offer| offer.methods.is_empty());
-    let methods: SortedSet<&ServiceName> = offers.iter().flat_map(|offer| &offer.methods).collect();
+    let methods: BTreeSet<&ServiceName> = offers.iter().flat_map(|offer| &offer.methods).collect();
     let methods = if any { Vec::new() } else { methods.into_iter().take(MAX_METHODS).cloned().collect() };
-    let claimed_idempotent: SortedSet<&ServiceName> = offers.iter().flat_map(|offer| &offer.idempotent).collect();
+    let claimed_idempotent: BTreeSet<&ServiceName> = offers.iter().flat_map(|offer| &offer.idempotent).collect();
     let by_all = |method: &&ServiceName| {
         offers.iter().all(|offer| !offer.has(method) || offer.idempotent.contains(method))
             && (any || methods.contains(method))
@@ -341,7 +342,7 @@ fn merge_offers(name: &ServiceName, offers: &[&ServiceOffer]) -> Option<ServiceO
 
 /// Merges offers with the same name.
 pub(super) fn merge_by_name(offers: Vec<ServiceOffer>) -> Vec<ServiceOffer> {
-    let mut table: SortedMap<ServiceName, Vec<ServiceOffer>> = SortedMap::new();
+    let mut table: BTreeMap<ServiceName, Vec<ServiceOffer>> = BTreeMap::new();
     for mut offer in offers.into_iter().take(MAX_SERVICES) {
         for names in [&mut offer.methods, &mut offer.idempotent] {
             names.sort();
@@ -433,7 +434,7 @@ mod tests {
             let x = name("x");
             let run = name("run");
             let mut index = ServiceIndex::default();
-            let mut table = SortedMap::new();
+            let mut table = BTreeMap::new();
             for (key, (kind, load)) in (0..).zip(workers) {
                 let variants = index.add_worker(&offers[kind..=kind]);
                 let status = ready(key, load, key);

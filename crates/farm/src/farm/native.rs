@@ -15,10 +15,10 @@
 //!
 //! The `ID` of an ALIVE is the id of the last master that welcomed the worker process. A new process sends none.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::LogLevel;
 use mutirao_state_machine::attempts::{AttemptLoss, WorkerProcessHistory};
 use mutirao_state_machine::links::Reply;
@@ -102,7 +102,7 @@ impl Farm {
             worker.reserved = false;
             worker.pending_move.take_if(|ordered| ordered.command.kind == MoveKind::Return);
         }
-        let jobs: SortedSet<Attempt> = jobs.into_iter().collect();
+        let jobs: BTreeSet<Attempt> = jobs.into_iter().collect();
         let process = match reply.id.as_ref().map(|id| id.as_str()) {
             Some(id) if id == self.server_id.as_str() => WorkerProcessHistory::Same,
             Some(_) => WorkerProcessHistory::Moved,
@@ -117,7 +117,7 @@ impl Farm {
             // acknowledged, or a crash could lose it.
             worker.running.get(attempt).is_none() && !self.pending_acks.contains_key(*attempt)
         };
-        let claims: SortedSet<Attempt> = jobs.iter().filter(unknown).cloned().collect();
+        let claims: BTreeSet<Attempt> = jobs.iter().filter(unknown).cloned().collect();
         let job_count = counted(jobs.len() as u64, "job");
         let Some(native) = worker.native_mut() else { return };
         let is_repeated = !resumes && native.slots == slots && pause <= self.timeout / 2;

@@ -11,9 +11,9 @@
 //!
 //! Non-retryable failures are considered the job's fault, and do not count.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{FailingWorker, MAX_SERVICES, ServerId, ServiceName};
 
@@ -45,7 +45,7 @@ const REPEAT_WINDOW: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct WorkerFailureStats {
     /// The number of fast failures in a row for each service.
-    streaks: SortedMap<ServiceName, u32>,
+    streaks: BTreeMap<ServiceName, u32>,
     quarantine: Option<Quarantine>,
     /// When the last quarantine began.
     last_quarantined_at: Option<Time>,
@@ -145,7 +145,7 @@ impl WorkerFailureStats {
 /// The latest success of each service, and the latest one on a different worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct RecentSuccesses {
-    table: SortedMap<ServiceName, [Option<(WorkerKey, Time)>; 2]>,
+    table: BTreeMap<ServiceName, [Option<(WorkerKey, Time)>; 2]>,
 }
 
 impl RecentSuccesses {

@@ -3,12 +3,12 @@
 //! A *welcome* is a native master's answer to a native worker's ALIVE. A *move command* tells a worker to go to another
 //! master.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{Config, Identity, LinkId, LogLevel, Outbox, Outcome, StateMachine};
@@ -34,39 +34,39 @@ pub struct Farm {
     pub(super) failover: Vec<Address>,
     /// Whether other machines can reach this master and anyone may submit jobs to it. Workers are told if so.
     pub(super) is_exposed: bool,
-    pub(super) workers: SortedMap<WorkerKey, FarmWorker>,
-    pub(super) by_id: SortedMap<ServerId, WorkerKey>,
-    pub(super) by_link: SortedMap<LinkId, WorkerKey>,
+    pub(super) workers: BTreeMap<WorkerKey, FarmWorker>,
+    pub(super) by_id: BTreeMap<ServerId, WorkerKey>,
+    pub(super) by_link: BTreeMap<LinkId, WorkerKey>,
     pub(super) index: ServiceIndex,
     /// The links on which a move command was pushed to one of this master's third-party workers, with the worker and
     /// its host. They are still open, and nothing has arrived on them since.
-    pub(super) pushed_moves: SortedMap<LinkId, (ServerId, IpAddr)>,
+    pub(super) pushed_moves: BTreeMap<LinkId, (ServerId, IpAddr)>,
     /// For each open link, the number of NOK (failure) reports received that match no assigned job.
-    pub(super) stray_noks: SortedMap<LinkId, u8>,
+    pub(super) stray_noks: BTreeMap<LinkId, u8>,
     /// The addresses that third-party workers advertised in heartbeats.
-    pub(super) listen_addresses: SortedMap<ServerId, Address>,
+    pub(super) listen_addresses: BTreeMap<ServerId, Address>,
     /// Third-party workers that asked for work in the current input and have no answer yet.
-    pub(super) awaiting_work: SortedSet<WorkerKey>,
+    pub(super) awaiting_work: BTreeSet<WorkerKey>,
     /// The worker that is serving each call.
-    pub(super) calls: SortedMap<JobId, WorkerKey>,
+    pub(super) calls: BTreeMap<JobId, WorkerKey>,
     /// Finished attempts whose results are not durable yet, with the ACKs owed for them.
-    pub(super) pending_acks: SortedMap<Attempt, Vec<PendingAck>>,
+    pub(super) pending_acks: BTreeMap<Attempt, Vec<PendingAck>>,
     /// An index of `pending_acks` by link.
-    pub(super) ack_links: SortedMap<LinkId, SortedSet<Attempt>>,
+    pub(super) ack_links: BTreeMap<LinkId, BTreeSet<Attempt>>,
     pub(super) successes: RecentSuccesses,
     /// The services whose most recent successful job was slow.
-    pub(super) slow_services: SortedSet<ServiceName>,
+    pub(super) slow_services: BTreeSet<ServiceName>,
     /// Workers that belong to other masters.
-    pub(super) borrowed: SortedSet<WorkerKey>,
+    pub(super) borrowed: BTreeSet<WorkerKey>,
     /// The workers that an operator has drained, including those not currently in the farm.
-    pub(super) drained: SortedSet<ServerId>,
+    pub(super) drained: BTreeSet<ServerId>,
     /// The workers that are drained cluster-wide. Their owners know of the drain, so it stays when a loan ends.
-    pub(super) drained_everywhere: SortedSet<ServerId>,
+    pub(super) drained_everywhere: BTreeSet<ServerId>,
     /// The names of drained or moved workers, so that an operator can still refer to them by name.
-    pub(super) names: SortedMap<ServerId, String>,
-    pub(super) timers: SortedSet<(Time, WorkerKey)>,
+    pub(super) names: BTreeMap<ServerId, String>,
+    pub(super) timers: BTreeSet<(Time, WorkerKey)>,
     /// Third-party workers with neither a link nor a job, by host, ordered by their last message.
-    pub(super) dormant: SortedMap<IpAddr, SortedSet<(Time, WorkerKey)>>,
+    pub(super) dormant: BTreeMap<IpAddr, BTreeSet<(Time, WorkerKey)>>,
     pub(super) out: Outbox<FarmNotice>,
     /// Workers whose index entries are out of date. They are updated together before the indexes are next read.
     pub(super) dirty: Vec<WorkerKey>,
@@ -108,25 +108,25 @@ impl Farm {
             timeout: config.timeout,
             failover: config.peers.iter().take(16).cloned().collect(),
             is_exposed: config.is_exposed(),
-            workers: SortedMap::new(),
-            by_id: SortedMap::new(),
-            by_link: SortedMap::new(),
+            workers: BTreeMap::new(),
+            by_id: BTreeMap::new(),
+            by_link: BTreeMap::new(),
             index: ServiceIndex::default(),
-            pushed_moves: SortedMap::new(),
-            stray_noks: SortedMap::new(),
-            listen_addresses: SortedMap::new(),
-            awaiting_work: SortedSet::new(),
-            calls: SortedMap::new(),
-            pending_acks: SortedMap::new(),
-            ack_links: SortedMap::new(),
+            pushed_moves: BTreeMap::new(),
+            stray_noks: BTreeMap::new(),
+            listen_addresses: BTreeMap::new(),
+            awaiting_work: BTreeSet::new(),
+            calls: BTreeMap::new(),
+            pending_acks: BTreeMap::new(),
+            ack_links: BTreeMap::new(),
             successes: RecentSuccesses::default(),
-            slow_services: SortedSet::new(),
-            borrowed: SortedSet::new(),
-            drained: SortedSet::new(),
-            drained_everywhere: SortedSet::new(),
-            names: SortedMap::new(),
-            timers: SortedSet::new(),
-            dormant: SortedMap::new(),
+            slow_services: BTreeSet::new(),
+            borrowed: BTreeSet::new(),
+            drained: BTreeSet::new(),
+            drained_everywhere: BTreeSet::new(),
+            names: BTreeMap::new(),
+            timers: BTreeSet::new(),
+            dormant: BTreeMap::new(),
             out: Outbox::default(),
             dirty: Vec::new(),
             next_key: 0,

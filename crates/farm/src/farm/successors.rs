@@ -3,11 +3,10 @@
 //! A successor takes no slot here. The worker reports its start before the end of its predecessor, so the inherited
 //! slot never looks free. Each successor ends in one report or in [`FarmNotice::Lost`], unless the node stops it.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeSet};
 use std::sync::Arc;
 
 use mutirao_loans::slots::GuestOrigin;
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::attempts::WorkerProcessHistory;
 use mutirao_wire::needs::AttemptNeeds;
@@ -135,7 +134,7 @@ impl Farm {
     pub(super) fn settle_successors(
         &mut self,
         key: WorkerKey,
-        jobs: &SortedSet<Attempt>,
+        jobs: &BTreeSet<Attempt>,
         process: WorkerProcessHistory,
     ) {
         let first = |farm: &Farm| Some(farm.workers.get(&key)?.native()?.successors.front()?.0.clone());

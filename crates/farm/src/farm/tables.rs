@@ -4,9 +4,9 @@
 //!
 //! Every change to a worker must end with [`Farm::reindex`], which updates its entries in all tables.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::ring_map::RingMap;
@@ -218,7 +218,7 @@ impl Farm {
         self.update_timers(key, &old, &indexed);
         let Some((host, _)) = indexed.dormant else { return };
         let same_host = self.dormant.get(&host).filter(|same_host| same_host.len() > MAX_DORMANT_PER_HOST);
-        if let Some((_, longest_silent)) = same_host.and_then(SortedSet::first).copied() {
+        if let Some((_, longest_silent)) = same_host.and_then(BTreeSet::first).copied() {
             self.remove(
                 longest_silent,
                 None,
@@ -313,7 +313,7 @@ impl Farm {
         );
         assert!(self.awaiting_work.iter().all(|key| self.workers.contains_key(key)));
         assert_eq!(self.timers.len(), self.workers.values().filter(|worker| worker.indexed.due.is_some()).count());
-        let dormant_count: usize = self.dormant.values().map(SortedSet::len).sum();
+        let dormant_count: usize = self.dormant.values().map(BTreeSet::len).sum();
         assert_eq!(dormant_count, self.workers.values().filter(|worker| worker.is_dormant()).count());
         for (attempt, acks) in &self.pending_acks {
             let linked =

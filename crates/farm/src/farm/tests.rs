@@ -7,11 +7,11 @@ mod native;
 mod random;
 mod timeouts;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Config, Identity, LinkId, Outcome, Output, StateMachine};
 use mutirao_wire::cause::Cause;
@@ -68,7 +68,7 @@ struct FarmHarness {
     /// The protocol number that native workers report.
     protocol: mutirao_wire::Protocol,
     /// Requests that the farm has neither answered nor dropped yet.
-    pending_replies: SortedSet<Reply>,
+    pending_replies: BTreeSet<Reply>,
     /// The attempt finished by the most recent STATUS.
     ended: Option<(Attempt, ServerId, Outcome)>,
 }
@@ -87,7 +87,7 @@ impl FarmHarness {
             protocol,
             now: Time::ZERO,
             seq: 0,
-            pending_replies: SortedSet::new(),
+            pending_replies: BTreeSet::new(),
             ended: None,
         }
     }

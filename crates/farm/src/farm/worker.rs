@@ -4,11 +4,11 @@
 //! worker is moved between masters, so that stale messages can be recognised. A job is *pushed* if it is sent to a
 //! third-party worker that has not asked for it.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate, WorkerProcessHistory};
 use mutirao_state_machine::free_gpus::GpuSet;
@@ -127,7 +127,7 @@ pub(super) struct NativeState {
     /// The number of guest jobs for which capacity has been offered to borrowers, and their resource needs, if any.
     pub(super) offered: u32,
     pub(super) offered_needs: Vec<Needs>,
-    pub(super) calls: SortedSet<JobId>,
+    pub(super) calls: BTreeSet<JobId>,
     /// The sequence number of the last call sent to this worker.
     pub(super) last_call_seq: u64,
     /// The answer to the worker's ALIVE, deferred until the node has accepted or rejected each unassigned attempt that
@@ -150,13 +150,13 @@ pub(super) struct NativeState {
 pub(super) struct PendingWelcome {
     pub(super) reply: Reply,
     /// The attempts that the worker listed in its ALIVE.
-    pub(super) jobs: SortedSet<Attempt>,
+    pub(super) jobs: BTreeSet<Attempt>,
     /// On a new link, whether the worker is the same process as before, has restarted, or has worked for another
     /// master.
     pub(super) resumed: Option<WorkerProcessHistory>,
     /// Attempts that the worker claims to be running although they are not assigned to it, and that the node has yet to
     /// accept or reject.
-    pub(super) claims: SortedSet<Attempt>,
+    pub(super) claims: BTreeSet<Attempt>,
     pub(super) drop: Vec<Attempt>,
     /// The owner and loan terms to send to the worker.
     pub(super) terms: Option<Box<Terms>>,

@@ -24,7 +24,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use copy::{CopyState, SharedCopy};
 use mutirao_os::{FileStamp, locked, shows_changes};
-use mutirao_sorted::SliceOrder;
 pub use view::ReadyDataset;
 
 use crate::link::{ObjectPart, ObjectSink};
@@ -308,7 +307,7 @@ impl DatasetCache {
                 unused.push((cached.last_used, name.clone()));
             }
         }
-        unused.order_by_key(|(used, _)| *used);
+        unused.sort_by_key(|(used, _)| *used);
         for (used, name) in unused {
             if excess > 0 || used + FILE_TTL < now {
                 remove_all(&self.dir.join(&name))?;

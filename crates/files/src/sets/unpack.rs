@@ -1,9 +1,9 @@
 //! Converts the plain files and tar archives of a folder into a tree. An invalid archive fails with `InvalidInput`.
 
+use std::collections::BTreeSet;
 use std::cell::Cell;
 use std::io::{self, Read};
 
-use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_wire::files::{
     EXECUTABLES, FolderListing, MAX_FILES, MAX_TREE_ENTRIES, PARAMS_FILE, PARAMS_MARK, is_archive,
 };
@@ -24,20 +24,20 @@ pub type StoreFileFn<'a> = &'a mut dyn FnMut(u64, &mut dyn Read) -> io::Result<O
 pub struct Unpacker {
     pub tree: Tree,
     folder_kind: FolderKind,
-    executables: SortedSet<String>,
+    executables: BTreeSet<String>,
     /// The number of entries in all archives so far.
     packed: usize,
 }
 
 impl Unpacker {
     pub fn new(folder_kind: FolderKind) -> Unpacker {
-        Unpacker { tree: Tree::default(), folder_kind, executables: SortedSet::new(), packed: 0 }
+        Unpacker { tree: Tree::default(), folder_kind, executables: BTreeSet::new(), packed: 0 }
     }
 
     /// The names and sizes of the files of a folder, in the order in which to add them.
     pub fn sorted_files(listing: &FolderListing) -> Vec<(String, u64)> {
         let mut files = Vec::from_iter(listing.files.clone());
-        files.order_by_key(|(name, _)| (name != EXECUTABLES, is_archive(name)));
+        files.sort_by_key(|(name, _)| (name != EXECUTABLES, is_archive(name)));
         files
     }
 

@@ -5,7 +5,6 @@
 use std::io;
 use std::time::UNIX_EPOCH;
 
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::checkpoint::{INHERITED, rank_of};
 
 use super::index::StoreIndex;
@@ -24,7 +23,7 @@ impl StoreIndex {
             folder: folder.clone(),
             roots: record.roots.clone(),
         }));
-        folders.order_by_key(|it| std::cmp::Reverse(rank_of(&it.folder).map(|(_, rank)| rank)));
+        folders.sort_by_key(|it| std::cmp::Reverse(rank_of(&it.folder).map(|(_, rank)| rank)));
         folders
     }
 

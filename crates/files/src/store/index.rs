@@ -8,7 +8,6 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
-use mutirao_sorted::SliceOrder;
 use serde::{Deserialize, Serialize};
 
 use super::{AccessScope, Folder, StoreDisk, StoreFileName};
@@ -131,7 +130,7 @@ impl StoreIndex {
     pub(super) fn load(disk: &dyn StoreDisk) -> io::Result<StoreIndex> {
         let mut index = StoreIndex::default();
         let mut files = disk.list()?;
-        files.order_by_key(|(_, _, written)| *written);
+        files.sort_by_key(|(_, _, written)| *written);
         for (name, bytes, written) in files {
             let Ok(scope) = u128::from_str_radix(&name.scope, 16).map(AccessScope) else { continue };
             let contents = match Object::parse(&name.content) {

@@ -14,7 +14,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::SliceOrder;
 
 use super::index::FileId;
 use super::{ObjectStore, StoreFileName};
@@ -128,7 +127,7 @@ impl ObjectStore {
         let (scan_start, mut unneeded) = self.find_evictable()?;
         let (mut bytes, mut entries) = totals(&unneeded);
         let mut free = free;
-        unneeded.order_by_key(|file| (!file.is_expired, file.used, file.id));
+        unneeded.sort_by_key(|file| (!file.is_expired, file.used, file.id));
         for file in unneeded {
             if is_within(bytes, entries, free) && !file.is_expired {
                 break;

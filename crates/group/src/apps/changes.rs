@@ -2,9 +2,9 @@
 //!
 //! The record is the app's state in the ledger. Its *spec* holds the command and settings of one revision.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::apps::{
     AppChange, AppRecord, DEFAULT_LEASE, Declaration, JsonRecord, MAX_APP_NAME, MAX_APPS, MAX_SPEC_BYTES, Revision,
     Spec,
@@ -155,9 +155,9 @@ pub(crate) fn differences(old: Option<&AppRecord>, new: &AppRecord) -> Vec<Strin
         _ => None,
     };
     let mut lines: Vec<String> = before.into_iter().zip(fields(new)).filter_map(line).collect();
-    let before: SortedMap<_, _> = old.iter().flat_map(|record| record.current.spec.env.pairs()).collect();
-    let after: SortedMap<_, _> = new.current.spec.env.pairs().collect();
-    for name in before.keys().chain(after.keys()).collect::<SortedSet<_>>() {
+    let before: BTreeMap<_, _> = old.iter().flat_map(|record| record.current.spec.env.pairs()).collect();
+    let after: BTreeMap<_, _> = new.current.spec.env.pairs().collect();
+    for name in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
         lines.extend(match (before.get(name), after.get(name)) {
             (None, _) => Some(format!("+ env {name}")),
             (_, None) => Some(format!("- env {name}")),

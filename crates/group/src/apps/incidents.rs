@@ -4,9 +4,9 @@
 //! those from its own term. Crashes arrive in workers' reports, which also state how many of the crashes a leader has
 //! already received. No incident is therefore reported twice, and the counts of all masters can be summed.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::apps::{AppSync, InstanceReport};
 use mutirao_wire::time::Time;
 use mutirao_wire::{AppName, Event, EventKind, MAX_QUOTE, ServerId, quote};
@@ -37,7 +37,7 @@ struct TrackedApp {
     counts: IncidentCounts,
     revision: u64,
     /// The newest instance that each instance index has had, even if that instance has since ended.
-    latest_instances: SortedMap<u32, InstanceLease>,
+    latest_instances: BTreeMap<u32, InstanceLease>,
     /// The rate limiter's state: each reported crash advances this time by one interval.
     paused_until: Option<Time>,
     /// The number of crashes since the last reported one.
@@ -47,16 +47,16 @@ struct TrackedApp {
 /// A group member's record of the apps' history, from which it detects incidents.
 #[derive(Debug, Default)]
 pub(crate) struct IncidentTracker {
-    apps: SortedMap<AppName, TrackedApp>,
+    apps: BTreeMap<AppName, TrackedApp>,
     /// The Raft term in which this member, as leader, reports incidents, and the ledger index at which it began to do
     /// so.
     reporting: Option<(u64, u64)>,
     /// The ledger index at the last scan, and the earliest time of the next.
     last_poll: Option<(u64, Time)>,
     /// The restarts counted so far for each instance, by fencing token.
-    restarts: SortedMap<u64, u32>,
+    restarts: BTreeMap<u64, u32>,
     /// The names of workers, by their ids.
-    names: SortedMap<String, String>,
+    names: BTreeMap<String, String>,
     /// The incidents that have not been published yet.
     pub(crate) pending: Vec<Event>,
 }
@@ -92,10 +92,10 @@ impl IncidentTracker {
         self.last_poll = Some((ledger.index(), now + POLL_INTERVAL));
         self.check_records(ledger, leader_term);
         let mut instances: Vec<InstanceLease> = ledger.instances().collect();
-        instances.order_by_key(|instance| instance.grant);
-        let fences: SortedSet<u64> = instances.iter().map(|instance| instance.fence).collect();
+        instances.sort_by_key(|instance| instance.grant);
+        let fences: BTreeSet<u64> = instances.iter().map(|instance| instance.fence).collect();
         self.restarts.retain(|fence, _| !is_new_term && fences.contains(fence));
-        let newest: SortedMap<_, _> =
+        let newest: BTreeMap<_, _> =
             instances.iter().map(|instance| ((&instance.app, instance.index), instance)).collect();
         for instance in newest.into_values() {
             let Some(tracked) = self.apps.get_mut(&instance.app) else { continue };

@@ -6,9 +6,9 @@
 //! how many are missing, wherever they were dropped. The oldest lines are dropped first, but half of the space is
 //! divided evenly among the streams, so a noisy one cannot push out a quiet one.
 
-use std::collections::VecDeque;
 
-use mutirao_sorted::{SliceOrder, SortedMap};
+use std::collections::{VecDeque, BTreeMap};
+
 use mutirao_wire::AppName;
 use mutirao_wire::apps::LogLine;
 
@@ -25,7 +25,7 @@ const MAX_STREAMS: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct AppLogBuffer {
     /// The streams by app, session and index. No stream is empty.
-    streams: SortedMap<(AppName, u64, u32), InstanceLog>,
+    streams: BTreeMap<(AppName, u64, u32), InstanceLog>,
     bytes: usize,
     /// The position of the newest line.
     pub(super) last: u64,
@@ -104,7 +104,7 @@ impl AppLogBuffer {
                     .take(max_bytes / LINE_OVERHEAD + 1),
             );
         }
-        next.order_by_key(|buffered| buffered.position);
+        next.sort_by_key(|buffered| buffered.position);
         let fitting = next
             .iter()
             .take_while(|buffered| max_bytes.checked_sub(buffered.size).map(|rest| max_bytes = rest).is_some());

@@ -2,9 +2,9 @@
 //!
 //! Workers keep their latest lines too, and resend them to a new leader.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{AppLines, AppLogs, AppOrders, AppSync, MAX_APPS};
 use mutirao_wire::time::Time;
 use mutirao_wire::{AppName, ServerId};
@@ -31,9 +31,9 @@ const LOG_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// The log lines of all apps.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderLogs {
-    apps: SortedMap<AppName, AppLogBuffer>,
+    apps: BTreeMap<AppName, AppLogBuffer>,
     /// The last line received from each worker, by session.
-    sources: SortedMap<u64, LogSource>,
+    sources: BTreeMap<u64, LogSource>,
     /// When this member became leader.
     leader_since: Option<Time>,
     /// The time until which workers are expected to resend old lines. `None` if no apps existed before this leader.

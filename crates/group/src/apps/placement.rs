@@ -4,7 +4,8 @@
 //! Among the workers that can take an instance, the best is on the machine with the fewest instances of that app. Ties
 //! go to the worker with the fewest instances of the app, and then of all apps.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_wire::AppName;
 use mutirao_wire::apps::{Spec, UNPLACED};
 use mutirao_wire::time::Time;
@@ -48,20 +49,20 @@ struct PlacedInstance<'a> {
 }
 
 pub(super) struct InstancePlacement<'a> {
-    workers: &'a SortedMap<String, ReportingWorker>,
+    workers: &'a BTreeMap<String, ReportingWorker>,
     /// The placed instances by lease holder.
-    placed: SortedMap<&'a str, Vec<PlacedInstance<'a>>>,
+    placed: BTreeMap<&'a str, Vec<PlacedInstance<'a>>>,
     now: Time,
 }
 
 impl<'a> InstancePlacement<'a> {
     pub(super) fn new(
-        workers: &'a SortedMap<String, ReportingWorker>,
+        workers: &'a BTreeMap<String, ReportingWorker>,
         apps: &'a LedgerApps,
         instances: &'a [InstanceLease],
         now: Time,
     ) -> InstancePlacement<'a> {
-        let mut placed = SortedMap::<_, Vec<_>>::new();
+        let mut placed = BTreeMap::<_, Vec<_>>::new();
         for instance in instances {
             // A revision that was rolled back is no longer stored. Assume that it needs the same resources as the
             // current one.
@@ -87,7 +88,7 @@ impl<'a> InstancePlacement<'a> {
         let siblings = |holder| on(holder).filter(stays).filter(|it| it.app == request.app).count();
         let has_port = |it: &PlacedInstance<'_>| request.spec.port.is_some() && it.spec.port == request.spec.port;
         // For each machine, the instances of the app and whether the port is taken.
-        let mut machines = SortedMap::<MachineKey<'a>, (usize, bool)>::new();
+        let mut machines = BTreeMap::<MachineKey<'a>, (usize, bool)>::new();
         for (holder, worker) in self.workers.iter() {
             let (count, is_port_taken) = machines.entry(worker.machine()).or_default();
             *count += siblings(holder);

@@ -17,7 +17,6 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::apps::{AppRecord, InstanceState};
 use mutirao_wire::time::Time;
 use mutirao_wire::{AppName, Command};
@@ -203,7 +202,7 @@ impl<'a, 'p> AppPlanner<'a, 'p> {
             return !empty.is_empty();
         }
         // Place the indexes that are reserved for a worker first, so that no other index takes that worker.
-        empty.order_by_key(|(_, holder)| holder.is_none());
+        empty.sort_by_key(|(_, holder)| holder.is_none());
         let request = self.request(None, false);
         let mut has_granted = false;
         for (index, holder) in empty {

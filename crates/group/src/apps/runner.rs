@@ -12,12 +12,11 @@
 //! A lease counts from when the report that renewed it was sent. TERM is sent at 70% of the lease and KILL at 80%, so
 //! the process is gone before the leader reassigns the lease, even if their clock speeds differ by a fifth.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Identity, LinkId, LogLevel, Outbox, StateMachine};
 use mutirao_wire::apps::InstanceState::{Backoff, Ready, Starting, Stopped, Stopping};
 use mutirao_wire::apps::{AppOrders, AppSync, InstanceReport, InstanceState, LogLine, Order, Spec};
@@ -87,7 +86,7 @@ pub struct InstanceRunner {
     /// The counter from which report ids and process numbers are allocated.
     last_number: u64,
     /// The instances by fencing token.
-    instances: SortedMap<u64, LocalInstance>,
+    instances: BTreeMap<u64, LocalInstance>,
     log: AppLogBuffer,
     /// The deadline until which a stopping worker waits for its instances.
     waits_until: Option<Time>,
@@ -166,7 +165,7 @@ impl InstanceRunner {
             answered_at: None,
             sent: VecDeque::new(),
             last_number: 0,
-            instances: SortedMap::new(),
+            instances: BTreeMap::new(),
             log: AppLogBuffer::default(),
             waits_until: None,
             gives_up_at: None,
@@ -195,7 +194,7 @@ impl InstanceRunner {
     }
 
     /// The resource needs of the instances, by fencing token.
-    pub fn needs(&self) -> SortedMap<u64, Needs> {
+    pub fn needs(&self) -> BTreeMap<u64, Needs> {
         let present = self.instances.iter().filter(|(_, instance)| instance.report.state != Stopped);
         present
             .filter_map(|(fence, instance)| Some((*fence, instance.order.spec.as_ref()?.instance_needs()?)))

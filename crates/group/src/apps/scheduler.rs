@@ -7,9 +7,9 @@
 //! A plan advances each app's record, lets [`super::planner`] start and retire its instances, and updates its list of
 //! ready instances. When a new revision fails, the record reverts to its fallback, so the same rules undo the update.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::apps::{AppOrders, AppRecord, AppSync, Endpoint, InstanceReport, InstanceState, Order};
 use mutirao_wire::time::Time;
 use mutirao_wire::{AppName, Command, MAX_QUOTE, quote};
@@ -49,16 +49,16 @@ const MAX_SPECS_PER_ANSWER: usize = 4;
 #[derive(Debug, Default)]
 pub(crate) struct AppScheduler {
     /// The reporting workers, keyed by lease holder name.
-    pub(super) workers: SortedMap<String, ReportingWorker>,
+    pub(super) workers: BTreeMap<String, ReportingWorker>,
     /// When each retiring instance is told to stop. [`Time::FAR`] while it is on the ready list.
-    pub(super) retiring: SortedMap<u64, Time>,
+    pub(super) retiring: BTreeMap<u64, Time>,
     /// The `KEEP_RUNNING` instances whose workers have been silent for a whole lease.
-    pub(super) lapsed: SortedSet<u64>,
+    pub(super) lapsed: BTreeSet<u64>,
     /// The instances whose replacement is starting on a less crowded machine.
-    pub(super) moving: SortedSet<u64>,
+    pub(super) moving: BTreeSet<u64>,
     /// For each app and instance index, the worker that is reserved to run the next instance once the current one has
     /// ended.
-    pub(super) reserved_for: SortedMap<(AppName, u32), String>,
+    pub(super) reserved_for: BTreeMap<(AppName, u32), String>,
     /// When placement may start. All workers need time to report first, or the first one would get every instance.
     pub(super) place_after: Option<Time>,
     /// The instances in `lapsed` are not replaced before this time. If all workers were unreachable, the fault was
@@ -190,7 +190,7 @@ impl AppScheduler {
     /// Handles restarted workers: releases the leases that the previous process held, and reserves those instance
     /// indexes for the new process.
     fn plan_restarts(&mut self, instances: &[InstanceLease], now: Time) -> Vec<Command> {
-        let mut successors = SortedMap::new();
+        let mut successors = BTreeMap::new();
         for (successor, worker) in self.workers.iter() {
             let ended = worker.sync.follows.iter().filter(|session| **session != worker.sync.session);
             successors

@@ -1,8 +1,8 @@
 //! Tests of a leader connected directly to its workers' instance runners. Processes start and exit instantly.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{Effect, Identity, LinkId, Output, StateMachine};
 use mutirao_wire::apps::{AppView, AppsQuery, InstanceState};
 use mutirao_wire::cause::Cause;
@@ -19,8 +19,8 @@ const STEP: Duration = Duration::from_millis(50);
 
 struct AppTestWorker {
     runner: InstanceRunner,
-    processes: SortedMap<u64, ProcessLaunch>,
-    checked: SortedSet<u64>,
+    processes: BTreeMap<u64, ProcessLaunch>,
+    checked: BTreeSet<u64>,
     is_partitioned: bool,
     /// A program that is missing only on this worker.
     missing_program: &'static str,
@@ -32,7 +32,7 @@ struct AppTestCluster {
     clock: LeaseClock,
     scheduler: AppScheduler,
     /// The workers by name. The first letter of a name identifies the machine.
-    workers: SortedMap<&'static str, AppTestWorker>,
+    workers: BTreeMap<&'static str, AppTestWorker>,
     now: Time,
     sessions: u64,
     starts: usize,
@@ -69,8 +69,8 @@ impl AppTestCluster {
             name,
             AppTestWorker {
                 runner,
-                processes: SortedMap::new(),
-                checked: SortedSet::new(),
+                processes: BTreeMap::new(),
+                checked: BTreeSet::new(),
                 is_partitioned: false,
                 missing_program: "broken",
             },

@@ -1,6 +1,5 @@
 //! The leader's view of the apps for users, which explains the state of each instance.
 
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::AppName;
 use mutirao_wire::apps::{AppRecord, AppView, AppsAnswer, AppsQuery, InstanceReport, InstanceState, InstanceView};
 use mutirao_wire::time::{Seconds, Time};
@@ -44,7 +43,7 @@ impl AppScheduler {
                 }
                 views.push(InstanceView { index, revision, worker: None, report });
             }
-            views.order_by_key(|view| (view.index, view.report.fence));
+            views.sort_by_key(|view| (view.index, view.report.fence));
             let is_good = |it: &InstanceView| it.report.state == InstanceState::Ready && it.revision == revision;
             let counts = [views.len(), ledger.apps().ready(name).len()];
             let settled = !record.stopped && !updating && counts == [wanted as usize; 2] && views.iter().all(is_good);

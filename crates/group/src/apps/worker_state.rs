@@ -1,7 +1,8 @@
 //! What the leader knows about a worker that runs app instances. Each *incarnation* (start of the worker process) has
 //! its own entry.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::AppName;
 use mutirao_wire::apps::{AppSync, Spec};
@@ -21,7 +22,7 @@ pub(super) struct ReportingWorker {
     /// The worker counts as unresponsive from this time.
     pub(super) silent_at: Time,
     /// For each app, a revision that has failed on this worker. Healthy instances of that revision are not moved here.
-    pub(super) failed_revisions: SortedMap<AppName, u64>,
+    pub(super) failed_revisions: BTreeMap<AppName, u64>,
 }
 
 impl ReportingWorker {

@@ -4,7 +4,6 @@
 //! property), and `raft` needs only its size and the content of voter changes. An entry's data is therefore a
 //! placeholder of about the right length.
 
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::{
     Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Command, Elect, ElectKind, ElectVote, Envelope, LedgerEntry,
     LedgerItem, NewMember, RaftId, SnapshotHead, VoterChange, VoterSets,
@@ -126,7 +125,7 @@ pub(super) fn to_conf_state(sets: &VoterSets) -> ConfState {
 pub(super) fn to_voter_sets(state: &ConfState) -> VoterSets {
     let ascending = |numbers: &[u64]| {
         let mut ids: Vec<RaftId> = numbers.iter().map(|id| RaftId(*id)).collect();
-        ids.order();
+        ids.sort();
         ids
     };
     VoterSets {

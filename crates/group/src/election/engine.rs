@@ -1,11 +1,10 @@
 //! The Raft engine of one member: passes messages, proposals and time to the `raft` crate, and turns its output into
 //! actions for the group to perform. The parent module has an overview.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::fmt;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::{GroupWrite, StoredGroup};
 use mutirao_wire::time::Time;
@@ -71,7 +70,7 @@ pub(crate) struct RaftEngine {
     pub(super) written: GroupWriteSeq,
     pub(super) waiting: VecDeque<PendingReady>,
     /// The payloads of entries that were passed to `raft` but are not in the log yet, by index and term.
-    pub(super) stash: SortedMap<(u64, u64), LedgerItem>,
+    pub(super) stash: BTreeMap<(u64, u64), LedgerItem>,
     /// The text of the snapshot that is being passed to `raft`.
     pub(super) stashed_text: Option<String>,
     /// The hard state (term, vote, commit index) of the last write.
@@ -92,10 +91,10 @@ pub(crate) struct RaftEngine {
     pub(super) reads: PendingReads,
     /// The term in which the pending reads and snapshot transfers were started.
     pub(super) leader_term: Option<u64>,
-    pub(super) snapshot_senders: SortedMap<RaftId, SnapshotSender>,
+    pub(super) snapshot_senders: BTreeMap<RaftId, SnapshotSender>,
     pub(super) snapshot_receiver: Option<SnapshotReceiver>,
     /// When this leader last heard from each member.
-    pub(super) last_seen: SortedMap<RaftId, Time>,
+    pub(super) last_seen: BTreeMap<RaftId, Time>,
     pub(super) status: RaftStatus,
     pub(super) effects: VecDeque<RaftAction>,
 }
@@ -174,7 +173,7 @@ impl RaftEngine {
             last_seq: before,
             written: before,
             waiting: VecDeque::new(),
-            stash: SortedMap::new(),
+            stash: BTreeMap::new(),
             stashed_text: None,
             saved_hard_state: (hard.term, hard.vote, hard.commit),
             vote_seq: before,
@@ -186,9 +185,9 @@ impl RaftEngine {
             applied,
             reads: PendingReads::default(),
             leader_term: None,
-            snapshot_senders: SortedMap::new(),
+            snapshot_senders: BTreeMap::new(),
             snapshot_receiver: None,
-            last_seen: SortedMap::new(),
+            last_seen: BTreeMap::new(),
             status: RaftStatus { role: GroupRole::None, term: 0, leader: None },
             effects: VecDeque::new(),
             raw,

@@ -1,6 +1,5 @@
 //! Read access to the state of an engine, and its invariants.
 
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::{LedgerEntry, RaftId};
 use raft::StateRole;
 
@@ -60,7 +59,7 @@ impl RaftEngine {
         let others = self.raw.raft.prs().iter().filter(|(id, _)| **id != self.me.0);
         let member = |id, matched| MemberProgress { id, matched, is_active: self.is_active(id) };
         let mut members: Vec<_> = others.map(|(id, progress)| member(RaftId(*id), progress.matched)).collect();
-        members.order_by_key(|member| member.id);
+        members.sort_by_key(|member| member.id);
         members
     }
 

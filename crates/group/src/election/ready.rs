@@ -1,8 +1,8 @@
 //! Processes the `Ready` output of the `raft` crate: writes to the log, applies committed entries, and sends messages.
 
+
 use std::collections::VecDeque;
 
-use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::GroupWrite;
 use mutirao_wire::{Elect, ElectKind, LedgerEntry, LedgerItem, RaftId, SnapshotHead};
 use raft::StateRole;
@@ -148,7 +148,7 @@ impl RaftEngine {
     }
 
     fn peer_messages(&self, mut messages: Vec<Message>) -> Vec<RaftOutgoing> {
-        messages.order_by_key(|message| message.to);
+        messages.sort_by_key(|message| message.to);
         let find = |index: u64, term: u64| self.raw.store().get(index).filter(|entry| entry.term == term).cloned();
         let peer_message = |message: Message| {
             let to = RaftId(message.to);

@@ -4,7 +4,8 @@
 //! Senders have proved that they are members. Their messages may still be damaged, forged by a faulty member, or based
 //! on a disk that was replaced.
 
-use mutirao_sorted::SortedSet;
+use std::collections::BTreeSet;
+
 use mutirao_wire::{
     AGREE_BYTES, Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Elect, ElectKind, ElectVote, Envelope, MAX_MEMBERS,
     MAX_SNAPSHOT_BYTES, MAX_VOTERS, RaftId, VoterChange, VoterSets,
@@ -274,7 +275,7 @@ pub(super) fn validate_change(change: &VoterChange, sets: &VoterSets, me: RaftId
     if !sets.voters_outgoing.is_empty() {
         return Err(RaftRefusal::TryLater("another change of the voting masters is in progress"));
     }
-    let mut named = SortedSet::new();
+    let mut named = BTreeSet::new();
     for id in add_voters.iter().chain(add_learners).chain(remove) {
         if id.0 == 0 || !named.insert(*id) {
             return invalid(format!("invalid membership change: the id {id} is 0 or appears twice"));

@@ -1,8 +1,8 @@
 //! This node's state as a member of a group: the Raft engine, the ledger, and the links to the other members.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::masters::RegistryView;
 use mutirao_state_machine::{FULL_MESH_LIMIT, LinkId, Membership};
 use mutirao_wire::time::Time;
@@ -41,9 +41,9 @@ pub(super) struct ActiveMember {
     pub(super) duplicate_until: Option<Time>,
     pub(super) raft_status: RaftStatus,
     /// When each member last sent a message on an authenticated link.
-    pub(super) last_seen: SortedMap<RaftId, Time>,
+    pub(super) last_seen: BTreeMap<RaftId, Time>,
     /// The id of each member's last known process, used to detect restarts.
-    pub(super) incarnations: SortedMap<RaftId, String>,
+    pub(super) incarnations: BTreeMap<RaftId, String>,
     /// The largest fencing token offset (`AHEAD`) that this member has proposed. See [`super::fences`].
     pub(super) fence_offset: u64,
     /// When this member lost track of the leader, if it knows none.
@@ -58,7 +58,7 @@ pub(super) struct ActiveMember {
     pub(super) recheck_at: Time,
     /// Other groups with the same name. Each has the time when it was first seen, and whether it could admit members at
     /// this node's last warning about it (`None` before the first warning).
-    pub(super) other_groups: SortedMap<mutirao_wire::GroupId, (Time, Option<bool>)>,
+    pub(super) other_groups: BTreeMap<mutirao_wire::GroupId, (Time, Option<bool>)>,
     /// The first leader that this member has known since its start.
     pub(super) first_leader: Option<RaftId>,
     /// The leader that this node last announced in its log output and events.
@@ -84,15 +84,15 @@ impl ActiveMember {
             proofs: LinkProofs::default(),
             duplicates: DuplicateIds::default(),
             duplicate_until: None,
-            last_seen: SortedMap::new(),
-            incarnations: SortedMap::new(),
+            last_seen: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
             fence_offset: 0,
             leaderless_since: Some(now),
             pending_change: None,
             refused: false,
             lacked_quorum: false,
             recheck_at: now,
-            other_groups: SortedMap::new(),
+            other_groups: BTreeMap::new(),
             first_leader: None,
             last_leader: None,
             leader_changed_at: None,
@@ -156,7 +156,7 @@ impl ActiveMember {
     /// The current voters, ascending. During a joint configuration change, both the old and the new ones.
     pub(super) fn voters(&self) -> Vec<RaftId> {
         let VoterSets { voters, voters_outgoing, .. } = self.engine.view().members;
-        let all: SortedSet<RaftId> = voters.into_iter().chain(voters_outgoing).collect();
+        let all: BTreeSet<RaftId> = voters.into_iter().chain(voters_outgoing).collect();
         all.into_iter().collect()
     }
 

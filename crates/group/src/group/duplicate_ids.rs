@@ -12,9 +12,9 @@
 //! Detection does not depend on timing. The id stops counting as duplicated once either process has been silent for a
 //! timeout.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Body, EventKind, Message, RequestId, ServerId};
@@ -46,7 +46,7 @@ struct IdHistory {
 /// The processes seen for each server id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct DuplicateIds {
-    ids: SortedMap<ServerId, IdHistory>,
+    ids: BTreeMap<ServerId, IdHistory>,
 }
 
 impl DuplicateIds {

@@ -18,9 +18,9 @@
 //! The master asks its peer instead of deciding at startup, because only an answer tells a new partner from a typo, a
 //! changed address or an outage.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LogLevel;
 use mutirao_state_machine::masters::{MasterView, PeerContact, RegistryView, Responder};
 use mutirao_wire::exercise::ExerciseAnswer;
@@ -47,7 +47,7 @@ const ARCHIVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 pub(super) struct ExerciseReview {
     /// No query is sent and no decision is made before this time.
     not_before: Time,
-    inquiries: SortedMap<Address, ExerciseInquiry>,
+    inquiries: BTreeMap<Address, ExerciseInquiry>,
     archive: ArchiveState,
     /// Masters that are not configured peers and belong to old exercise groups. This node ignores them while it
     /// searches for a group.

@@ -9,9 +9,9 @@
 //! ignored. A third-party program that does send some gets one timeout to found a group or admit this node, and
 //! afterwards counts only if it agrees with the others' nominee. A native master is awaited for as long as it is ALIVE.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::masters::{Implementation, MasterView, Participation, RegistryView};
 use mutirao_wire::text::counted;
@@ -49,7 +49,7 @@ pub(super) struct GroupSearch {
     /// The master nominated to found the group, and when it was nominated. `None` if there is a group to join.
     nominee: (Option<ServerId>, Time),
     /// The third-party masters, each with the deadline for waiting for it, or `None` once that has passed.
-    third_parties: SortedMap<ServerId, Option<Time>>,
+    third_parties: BTreeMap<ServerId, Option<Time>>,
 }
 
 impl GroupSearch {
@@ -69,7 +69,7 @@ impl GroupSearch {
             wait_until: now + timeout,
             timeout,
             nominee,
-            third_parties: SortedMap::new(),
+            third_parties: BTreeMap::new(),
         }
     }
 
@@ -185,7 +185,7 @@ impl GroupSearch {
 
     /// Chooses the group with the most members, breaking ties by the smallest id.
     fn join(&self, view: &RegistryView, left_group: Option<&GroupId>) -> Option<FoundingStep> {
-        let mut groups: SortedMap<&GroupId, Vec<&MasterView>> = SortedMap::new();
+        let mut groups: BTreeMap<&GroupId, Vec<&MasterView>> = BTreeMap::new();
         for master in self.awaited(view) {
             if let Some(group_id) = master.presence.group_id.as_ref().filter(|id| Some(*id) != left_group) {
                 groups.entry(group_id).or_default().push(master);

@@ -3,7 +3,6 @@
 //! Only members may request these entries. The leader chooses each orphan's new owner by the loads reported in
 //! heartbeats, so that a failed master's workers are spread across the group.
 
-use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::masters::RegistryView;
@@ -114,7 +113,7 @@ fn assign_orphans(
             Some((pending, workers.saturating_sub(orphans), &member.server_id))
         })
         .collect();
-    masters.order_by_key(|(.., id)| *id);
+    masters.sort_by_key(|(.., id)| *id);
     masters.dedup_by_key(|(.., id)| *id);
     let mut adoptions = Vec::new();
     for orphan in orphans {

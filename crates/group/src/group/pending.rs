@@ -1,9 +1,9 @@
 //! Requests to the group that cannot be answered at once. Each has a deadline for its answer.
 
+use std::collections::BTreeMap;
 use std::ops::{RangeBounds, RangeInclusive};
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
@@ -103,10 +103,10 @@ pub fn is_forwarded(id: &RequestId) -> bool {
 /// All pending requests, by what they wait for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct PendingRequests {
-    waiting: SortedMap<WaitKey, PendingRequest>,
+    waiting: BTreeMap<WaitKey, PendingRequest>,
     /// For each lease, the last forwarded request to which it was granted. The grant is revoked if the client
     /// disconnects before it gets the answer.
-    granted: SortedMap<String, (LinkId, Option<RequestId>, u64)>,
+    granted: BTreeMap<String, (LinkId, Option<RequestId>, u64)>,
     /// The counter for confirmation tags and forwarded request ids. Values are never reused, because answers may arrive
     /// late.
     next: u64,

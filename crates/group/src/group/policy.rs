@@ -10,9 +10,9 @@
 //!   removed from the ledger ─────────────────────> neither voter nor learner, then settled, so that it may leave
 //! ```
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Address, Command, MAX_VOTERS, RaftId, ServerId, VoterChange, VoterSets};
 
@@ -43,9 +43,9 @@ pub(super) enum VoterStep {
 /// Tracks how long each member has been reachable or unreachable, to decide who votes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct VoterPolicy {
-    since: SortedMap<RaftId, (bool, Time)>,
+    since: BTreeMap<RaftId, (bool, Time)>,
     /// The masters that nominated this node as founder of the group. They become voters as soon as they have caught up.
-    pub(super) founders: SortedSet<ServerId>,
+    pub(super) founders: BTreeSet<ServerId>,
 }
 
 /// The delays before members are promoted or removed.
@@ -99,7 +99,7 @@ impl VoterPolicy {
         timeouts: VoterTimeouts,
         now: Time,
     ) -> Option<VoterStep> {
-        let known: SortedMap<RaftId, &MemberHealth> = members.iter().map(|member| (member.raft_id, member)).collect();
+        let known: BTreeMap<RaftId, &MemberHealth> = members.iter().map(|member| (member.raft_id, member)).collect();
         self.drop_removed(&known, sets, own)
             .or_else(|| add_new_learners(&known, sets))
             .or_else(|| self.replace(members, own))
@@ -111,7 +111,7 @@ impl VoterPolicy {
     /// member, that member votes instead.
     fn drop_removed(
         &self,
-        known: &SortedMap<RaftId, &MemberHealth>,
+        known: &BTreeMap<RaftId, &MemberHealth>,
         sets: &VoterSets,
         own: RaftId,
     ) -> Option<VoterStep> {
@@ -201,7 +201,7 @@ impl VoterPolicy {
 }
 
 /// Adds members that Raft does not know yet as learners.
-fn add_new_learners(known: &SortedMap<RaftId, &MemberHealth>, sets: &VoterSets) -> Option<VoterStep> {
+fn add_new_learners(known: &BTreeMap<RaftId, &MemberHealth>, sets: &VoterSets) -> Option<VoterStep> {
     let is_in_raft =
         |id: &RaftId| sets.voters.contains(id) || sets.learners.contains(id) || sets.learners_next.contains(id);
     let add_learners: Vec<RaftId> = known.keys().filter(|id| !is_in_raft(id)).copied().collect();

@@ -8,9 +8,9 @@
 //!
 //! A proof is valid for one connection.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LinkId, Membership};
 use mutirao_wire::time::Time;
 use mutirao_wire::{GroupId, Proof, RaftId, Refuses, ServerId};
@@ -64,7 +64,7 @@ enum ProofState {
 /// The state of the proofs on all links.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct LinkProofs {
-    links: SortedMap<LinkId, ProofState>,
+    links: BTreeMap<LinkId, ProofState>,
     accepted: usize,
 }
 

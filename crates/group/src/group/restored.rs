@@ -12,7 +12,8 @@
 //! It keeps its number in the group, because joining as a new member needs a majority without it, which a restored
 //! group or a group of two does not have.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_state_machine::LogLevel;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Agree, AgreeKind, Elect, ElectKind, RaftId};
@@ -26,7 +27,7 @@ use crate::election::RaftMessage;
 pub(super) struct CatchUp {
     since: Time,
     /// The term and index of the last entry of each candidate.
-    log_ends: SortedMap<RaftId, (u64, u64)>,
+    log_ends: BTreeMap<RaftId, (u64, u64)>,
     /// The point at which this member has caught up: the leader's term, and the last log index in the first append
     /// received in that term.
     goal: Option<(u64, u64)>,
@@ -37,7 +38,7 @@ impl ConsensusGroup {
     /// the member has caught up.
     pub fn mark_restored(&mut self, now: Time) {
         self.is_restored_alone = true;
-        self.catch_up = Some(CatchUp { since: now, log_ends: SortedMap::new(), goal: None });
+        self.catch_up = Some(CatchUp { since: now, log_ends: BTreeMap::new(), goal: None });
     }
 
     /// Whether a message may reach the Raft engine. While a restored member is catching up, vote requests and granted

@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn generated_values_never_repeat() {
         let mut entropy = Entropy::new([7; 32]);
-        let drawn: mutirao_sorted::SortedSet<String> = (0..100).map(|_| entropy.challenge()).collect();
+        let drawn: std::collections::BTreeSet<String> = (0..100).map(|_| entropy.challenge()).collect();
         assert_eq!(drawn.len(), 100);
         assert_eq!(uuid::Uuid::parse_str(&entropy.uuid()).unwrap().get_version_num(), 4);
         assert!(!format!("{entropy:?}").contains('7'), "the key is in no log");

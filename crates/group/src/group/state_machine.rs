@@ -1,9 +1,8 @@
 //! The state machine of a master's group: combines the search for a group, the active membership and pending requests.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::masters::RegistryView;
 use mutirao_state_machine::rng::Rng;
@@ -76,7 +75,7 @@ pub struct ConsensusGroup {
     pub(super) pending_writes: VecDeque<(GroupWriteSeq, Time)>,
     pub(super) presence: GroupPresence,
     pub(super) poll_at: Time,
-    pub(super) watched: SortedSet<Address>,
+    pub(super) watched: BTreeSet<Address>,
     pub(super) wall: WallClock,
     /// Whether this process started from a restored copy of the state, and has been the only voter ever since.
     pub(super) is_restored_alone: bool,
@@ -148,7 +147,7 @@ impl ConsensusGroup {
             pending_writes: VecDeque::new(),
             presence: GroupPresence::default(),
             poll_at: now,
-            watched: SortedSet::new(),
+            watched: BTreeSet::new(),
             wall: WallClock::default(),
             is_restored_alone: false,
             catch_up: None,

@@ -1,8 +1,8 @@
 //! Regular checks of the members: identity proofs, changes of the voters, loss of the majority, and removed members.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::LogLevel;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::time::Time;
@@ -32,7 +32,7 @@ impl ConsensusGroup {
             })
             .map(|(_, member)| member.address.clone())
             .collect();
-        let addresses: SortedSet<&Address> = active.ledger.members().map(|(_, member)| &member.address).collect();
+        let addresses: BTreeSet<&Address> = active.ledger.members().map(|(_, member)| &member.address).collect();
         // Keep all connections while a removed member is still a voter, because its vote may be needed.
         let waits = active.voters().iter().any(|id| active.ledger.member(*id).is_none());
         let is_stale = |address: &&Address| active.ledger.index() > 0 && !waits && !addresses.contains(address);

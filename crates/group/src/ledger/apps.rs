@@ -6,10 +6,9 @@
 //! | `mutirao.ready:web` | `SET` | the instances that get requests |
 //! | `mutirao.instance:web:0a` | `ACQUIRE` | the lease of an [`InstanceLease`] |
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{AppRecord, Endpoint, JsonRecord, MAX_APPS, Spec};
 use mutirao_wire::{AgreeKind, AppName, Command, Json, JsonReader, Lease, LedgerEntry, LedgerItem, ObjectWriter};
 
@@ -44,8 +43,8 @@ pub fn may_hold_apps(message: &AgreeKind) -> bool {
 /// The records of all apps.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct LedgerApps {
-    pub records: SortedMap<AppName, AppRecord>,
-    ready: SortedMap<AppName, Vec<Endpoint>>,
+    pub records: BTreeMap<AppName, AppRecord>,
+    ready: BTreeMap<AppName, Vec<Endpoint>>,
     /// The last [`MAX_APPS`] apps that were removed, oldest first. Their output can still be read.
     removed: VecDeque<AppName>,
 }

@@ -14,9 +14,9 @@
 //! A holder measures its lease from when it sent the request, and this clock from after the request arrived, so a lease
 //! always expires at the holder first (see [`super::HeldLease`]).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Command, LedgerEntry};
 
@@ -30,9 +30,9 @@ const EXPIRE_RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(crate) struct LeaseClock {
     is_leader: bool,
-    timers: SortedMap<String, LeaseTimer>,
+    timers: BTreeMap<String, LeaseTimer>,
     /// The expiry times of the leases that have not expired yet.
-    expiries: SortedSet<(Time, String)>,
+    expiries: BTreeSet<(Time, String)>,
 }
 
 /// The expiry timer of one grant.

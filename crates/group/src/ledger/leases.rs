@@ -17,16 +17,16 @@
 //! Clients see a different fencing token: the fence plus an offset that is stored in the entry (see `group::fences`).
 //! No decision here depends on the offset.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{JsonReader, LEASE_TTL, Lease, MAX_LEASES, MAX_QUOTE, ObjectWriter, ServerId, is_valid_name, quote};
 
 use super::{LedgerRefusal, check_name, contradicts};
 
 /// All leases, by name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
-pub(super) struct LeaseTable(SortedMap<String, LeaseState>);
+pub(super) struct LeaseTable(BTreeMap<String, LeaseState>);
 
 /// The stored state of one lease.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -221,7 +221,7 @@ impl LeaseTable {
         if self.0.len() > MAX_LEASES {
             return Err(format!("`LEASES`: damaged data: more than {MAX_LEASES} locks"));
         }
-        let mut fences = SortedSet::new();
+        let mut fences = BTreeSet::new();
         for (name, state) in &self.0 {
             let wrong = |what: &str| Err(format!("`LEASES`: `{}`: {what}", quote(name, MAX_QUOTE)));
             if !is_valid_name(name) || state.holder.as_deref().is_some_and(|holder| ServerId::new(holder).is_none()) {

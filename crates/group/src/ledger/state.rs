@@ -1,6 +1,7 @@
 //! The state of the ledger, and the effect of each entry on it.
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_wire::{
     Adoption, Command, GroupId, Lease, LedgerEntry, LedgerItem, LentWorker, MAX_ADOPTED, MAX_MEMBERS, MAX_QUOTE,
     NewMember, RaftId, ServerId, Setting, SettingName, is_valid_name, quote,
@@ -18,14 +19,14 @@ pub(crate) struct Ledger {
     pub(super) index: u64,
     /// Id and name of the group, once it is founded.
     pub(super) group: Option<(GroupId, String)>,
-    pub(super) members: SortedMap<RaftId, NewMember>,
+    pub(super) members: BTreeMap<RaftId, NewMember>,
     /// Removed members whose votes may still be needed.
-    pub(super) leaving: SortedSet<RaftId>,
+    pub(super) leaving: BTreeSet<RaftId>,
     /// The Raft id to assign to the next new member.
     pub(super) next_raft_id: u64,
     /// The group-wide settings that have a value, each as (value in the setting's own unit, log index of the entry that
     /// set it).
-    pub(super) settings: SortedMap<SettingName, (u64, u64)>,
+    pub(super) settings: BTreeMap<SettingName, (u64, u64)>,
     pub(super) leases: LeaseTable,
     /// The largest fencing token offset (`AHEAD`) of any grant.
     pub(super) fence_offset: u64,
@@ -39,10 +40,10 @@ impl Default for Ledger {
         Ledger {
             index: 0,
             group: None,
-            members: SortedMap::new(),
-            leaving: SortedSet::new(),
+            members: BTreeMap::new(),
+            leaving: BTreeSet::new(),
             next_raft_id: 1,
-            settings: SortedMap::new(),
+            settings: BTreeMap::new(),
             leases: LeaseTable::default(),
             fence_offset: 0,
             workers: WorkerRecords::default(),
@@ -378,7 +379,7 @@ impl Ledger {
     /// Removes the loans of workers whose owner has left the group. From now on that owner alone decides when the loans
     /// end.
     fn drop_loans(&mut self) {
-        let members: SortedSet<&ServerId> = self.members.values().map(|member| &member.server_id).collect();
+        let members: BTreeSet<&ServerId> = self.members.values().map(|member| &member.server_id).collect();
         self.workers.loans.retain(|_, loan| members.contains(&loan.owner));
     }
 

@@ -3,9 +3,9 @@
 mod granting;
 mod workers;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::{
     Command, GroupId, Json, LEASE_TTL, LedgerEntry, LedgerItem, MAX_LEASES, MAX_MEMBERS, NewMember, RaftId, ServerId,
     SettingName, VoterChange,
@@ -141,9 +141,9 @@ struct LedgerOracle {
     last_fence: u64,
     last_number: u64,
     /// The last tick of each lease.
-    ticks: SortedMap<String, u64>,
+    ticks: BTreeMap<String, u64>,
     /// The holder of each lease, according to the answers alone.
-    held: SortedMap<String, (String, u64)>,
+    held: BTreeMap<String, (String, u64)>,
 }
 
 impl LedgerOracle {

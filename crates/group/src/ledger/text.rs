@@ -1,7 +1,8 @@
 //! The text form of the ledger, used for snapshots: one JSON object with one item per line. Equal ledgers give equal
 //! texts.
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_wire::{InvalidInput, JsonReader, NewMember, ObjectWriter, RaftId, SettingName, group_id, raft_ids};
 
 use super::apps::LedgerApps;
@@ -56,7 +57,7 @@ impl Ledger {
             members: read_unique(&object, "MEMBERS", |member| {
                 Ok((RaftId(member.positive("RAFT_ID")?), NewMember::from_object(member)?))
             })?,
-            leaving: raft_ids(&object, "LEAVING")?.into_iter().collect::<SortedSet<RaftId>>(),
+            leaving: raft_ids(&object, "LEAVING")?.into_iter().collect::<BTreeSet<RaftId>>(),
             next_raft_id: object.positive("NEXT_RAFT_ID")?,
             settings: read_unique(&object, "SETTINGS", |setting| {
                 let name = setting
@@ -81,8 +82,8 @@ fn read_unique<K: Ord, V>(
     object: &JsonReader<'_>,
     key: &str,
     read: impl Fn(&JsonReader<'_>) -> Result<(K, V), InvalidInput>,
-) -> Result<SortedMap<K, V>, String> {
-    let mut items = SortedMap::new();
+) -> Result<BTreeMap<K, V>, String> {
+    let mut items = BTreeMap::new();
     for text in object.list(key)? {
         let (name, item) =
             JsonReader::read(text).and_then(|item| read(&item)).map_err(|error| format!("`{key}`: {error}"))?;

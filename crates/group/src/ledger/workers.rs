@@ -6,9 +6,9 @@
 //! Only an adoption increases the generation in a worker's epoch. Adoption records are therefore kept forever, so that
 //! a former owner that reconnects is found to have an outdated generation. A loan is kept until its end is recorded.
 
-use std::collections::VecDeque;
 
-use mutirao_sorted::SortedMap;
+use std::collections::{VecDeque, BTreeMap};
+
 use mutirao_wire::{
     Adoption, Json, JsonReader, LentWorker, LoanId, MAX_ADOPTED_WORKERS, MAX_LOANS, MAX_QUOTE, ObjectWriter, ServerId,
     quote,
@@ -24,9 +24,9 @@ const MAX_ENDED: usize = 1024;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct WorkerRecords {
     /// The latest adoption of each worker.
-    pub(super) adopted: SortedMap<ServerId, Adoption>,
+    pub(super) adopted: BTreeMap<ServerId, Adoption>,
     /// The open loans.
-    pub(super) loans: SortedMap<LoanId, LentWorker>,
+    pub(super) loans: BTreeMap<LoanId, LentWorker>,
     /// The most recently ended loans, oldest first. A start record that arrives after its loan's end record is ignored.
     ended: VecDeque<LoanId>,
 }
@@ -196,7 +196,7 @@ impl WorkerRecords {
                  owner never changed"
                 .to_owned());
         }
-        let mut workers = mutirao_sorted::SortedSet::new();
+        let mut workers = std::collections::BTreeSet::new();
         for loan in self.loans.values() {
             let (owner, generation) =
                 self.adopted.get(&loan.worker).map_or((&loan.owner, 0), |it| (&it.owner, it.generation));

@@ -6,13 +6,13 @@
 //!
 //! A *greeting* is the request by which two labs of a circle pair up as neighbours and compare member lists.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use mutirao_os::FileStamp;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Backoff;
 
 use super::exchange::{self, GreetingExchange};
@@ -73,14 +73,14 @@ struct GreetingTarget {
 /// Tracks when to greet each member. Times are relative to the start of the supervisor.
 #[derive(Default)]
 struct GreetingSchedule {
-    peers: SortedMap<CircleMemberKey, GreetingTarget>,
+    peers: BTreeMap<CircleMemberKey, GreetingTarget>,
     /// When each circle's next periodic greeting is due.
-    next_due: SortedMap<String, Duration>,
+    next_due: BTreeMap<String, Duration>,
 }
 
 impl GreetingSchedule {
     /// Replaces the set of members. The flag says whether a member still needs pairing.
-    fn set_members(&mut self, wanted: SortedMap<CircleMemberKey, (GreetingTriggers, bool)>) {
+    fn set_members(&mut self, wanted: BTreeMap<CircleMemberKey, (GreetingTriggers, bool)>) {
         let is_start = self.peers.is_empty();
         self.peers.retain(|key, _| wanted.contains_key(key));
         for (key, (triggers, needs_pairing)) in wanted {
@@ -99,7 +99,7 @@ impl GreetingSchedule {
     /// Returns the members to greet now, and marks them as in flight until [`GreetingSchedule::on_finished`].
     fn take_due(&mut self, now: Duration) -> Vec<CircleMemberKey> {
         let mut due = Vec::new();
-        let mut regular: SortedMap<&String, (bool, Duration, &CircleMemberKey)> = SortedMap::new();
+        let mut regular: BTreeMap<&String, (bool, Duration, &CircleMemberKey)> = BTreeMap::new();
         for (key, peer) in self.peers.iter().filter(|(_, peer)| !peer.is_in_flight) {
             let delay = if peer.needs_pairing { UNPAIRED_BACKOFF } else { ABSENT_BACKOFF }.delay(peer.tries);
             let delay = if peer.triggers.is_founder { delay.min(MAX_FOUNDER_DELAY) } else { delay };
@@ -148,8 +148,8 @@ impl GreetingSchedule {
 }
 
 /// The labs to greet. After leaving a circle, a lab keeps notifying the founder until the member list reflects it.
-fn members_to_greet(home: &LabHome, lab: &LabState) -> SortedMap<CircleMemberKey, (GreetingTriggers, bool)> {
-    let mut wanted = SortedMap::new();
+fn members_to_greet(home: &LabHome, lab: &LabState) -> BTreeMap<CircleMemberKey, (GreetingTriggers, bool)> {
+    let mut wanted = BTreeMap::new();
     let own_addresses = lab.addresses();
     for (id, circle) in &lab.circles.known {
         let list = &circle.signed.list;
@@ -272,7 +272,7 @@ impl CircleGreeter {
 mod tests {
     use super::*;
 
-    fn members(count: usize) -> SortedMap<CircleMemberKey, (GreetingTriggers, bool)> {
+    fn members(count: usize) -> BTreeMap<CircleMemberKey, (GreetingTriggers, bool)> {
         (0..count)
             .map(|number| (("circle".to_owned(), format!("{number:02}")), (GreetingTriggers::default(), false)))
             .collect()

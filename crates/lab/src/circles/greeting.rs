@@ -4,8 +4,9 @@
 //! A *greeting* pairs two labs as neighbours, and compares their member lists. The lab whose greeting arrives first
 //! opens the connections from then on. If both greetings arrive, the one with the lower fingerprint stops connecting.
 
+use std::collections::BTreeMap;
+
 use mutirao_auth::fingerprint;
-use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 
 use super::lab_state::LabState;
@@ -58,7 +59,7 @@ pub struct CircleGreeting {
     pub(super) mutually_unreachable: Vec<String>,
     /// In an answer: the sender's last contact with each member that the requester cannot reach.
     #[serde(rename = "sightings")]
-    pub(super) last_contacts: SortedMap<String, LastContact>,
+    pub(super) last_contacts: BTreeMap<String, LastContact>,
 }
 
 /// Describes the last request received from a third member.

@@ -4,8 +4,9 @@
 //! or reverts anything is therefore detected regardless of its version, and the founder can merge lists from two
 //! masters or from a backup.
 
+use std::collections::BTreeMap;
+
 use mutirao_auth::fingerprint;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::{Address, InvalidInput};
 use serde::{Deserialize, Serialize};
 
@@ -70,7 +71,7 @@ pub(super) struct CircleList {
     pub founder: String,
     pub name: String,
     pub version: u64,
-    pub labs: SortedMap<String, CircleListEntry>,
+    pub labs: BTreeMap<String, CircleListEntry>,
 }
 
 impl CircleList {

@@ -1,6 +1,6 @@
 //! A user-facing view of a lab's circles, built only from this master's local files.
 
-use mutirao_sorted::{SliceOrder, SortedSet};
+use std::collections::BTreeSet;
 
 use super::lab_state::LabState;
 use super::member_list::MembershipStatus;
@@ -23,7 +23,7 @@ pub struct CircleView {
     /// All members except this lab, sorted by name.
     pub members: Vec<MemberView>,
     /// Pairs of other members that both report being unable to reach each other.
-    pub mutually_unreachable: SortedSet<(String, String)>,
+    pub mutually_unreachable: BTreeSet<(String, String)>,
 }
 
 #[derive(Clone, Debug)]
@@ -100,7 +100,7 @@ impl LabState {
                 .map_or(&[][..], Vec::as_slice)
         };
         let mut members = Vec::new();
-        let mut mutually_unreachable = SortedSet::default();
+        let mut mutually_unreachable = BTreeSet::default();
         for lab in self.other_members(id) {
             let neighbour = self.roster.pairing_with(lab).map(|(name, _)| name.to_owned());
             members.push(MemberView { lab: lab.clone(), name: name_of(lab), neighbour, state: self.pair_state(lab) });
@@ -110,7 +110,7 @@ impl LabState {
                 }
             }
         }
-        members.order_by(|one, other| one.name.cmp(&other.name));
+        members.sort_by(|one, other| one.name.cmp(&other.name));
         CircleView {
             id: id.to_owned(),
             name: self.circles.names.get(id).cloned().unwrap_or_default(),

@@ -4,9 +4,9 @@
 //! The sender is identified by a signature made with its lab's CA key, not with the sending machine's own key. The
 //! caller holds [`LabHome::lock_for_edit`].
 
+use std::collections::BTreeMap;
 use std::sync::{LazyLock, Mutex, PoisonError};
 
-use mutirao_sorted::SortedMap;
 
 use super::changes::{CircleInvitation, invitation_key};
 use super::greeting::{CircleGreeting, LastContact, PeeringState};
@@ -20,7 +20,7 @@ use crate::roster::parse_name;
 use crate::{CredentialError, LabResult, routes};
 
 /// The time and content of the last request of each member, by circle and lab.
-type LastRequests = SortedMap<(String, String), (u64, CircleGreeting)>;
+type LastRequests = BTreeMap<(String, String), (u64, CircleGreeting)>;
 
 static LAST_REQUESTS: LazyLock<Mutex<LastRequests>> = LazyLock::new(Mutex::default);
 
@@ -113,7 +113,7 @@ pub(super) fn record_contact(
     sender: &str,
     received: &CircleGreeting,
     now: u64,
-) -> SortedMap<String, LastContact> {
+) -> BTreeMap<String, LastContact> {
     last.retain(|_, (time, _)| now.abs_diff(*time) < CONTACT_TTL_MS);
     last.insert((received.id.clone(), sender.to_owned()), (now, CircleGreeting { list: None, ..received.clone() }));
     let last_contact = |lab: &String| {

@@ -1,25 +1,26 @@
 //! `circles.json`: a master's persistent circle state. Ended circles are kept so that their names are never reused.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::member_list::{SignedList, unused_name};
 use crate::home::LabFile;
 
 /// Unique local names, keyed by circle id or lab fingerprint.
-pub(super) type LocalNames = SortedMap<String, String>;
+pub(super) type LocalNames = BTreeMap<String, String>;
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Circles {
     /// All known circles, by id.
-    pub(super) known: SortedMap<String, Circle>,
+    pub(super) known: BTreeMap<String, Circle>,
     pub(super) names: LocalNames,
     /// Whether this lab's owner has refused or re-allowed each other lab, by fingerprint.
     #[serde(rename = "verdicts")]
-    pub(super) decisions: SortedMap<String, RefusalDecision>,
+    pub(super) decisions: BTreeMap<String, RefusalDecision>,
     /// The reachability of other labs, by fingerprint. Unlike the other fields, this is specific to each master.
     #[serde(rename = "notes")]
-    pub(super) reachability: SortedMap<String, MemberReachability>,
+    pub(super) reachability: BTreeMap<String, MemberReachability>,
 }
 
 impl LabFile for Circles {
@@ -33,7 +34,7 @@ pub(super) struct Circle {
     /// accepted, so that a founder cannot re-add the lab without its consent.
     pub consent: u64,
     /// For each lab that has left, the join time of the membership it gave up. The founder may not know of these yet.
-    pub left: SortedMap<String, u64>,
+    pub left: BTreeMap<String, u64>,
     pub names: LocalNames,
 }
 
@@ -63,7 +64,7 @@ pub(super) struct MemberReachability {
     pub is_mutually_unreachable: bool,
     /// The labs that the member reports as mutually unreachable, by circle.
     #[serde(rename = "without_port")]
-    pub mutually_unreachable: SortedMap<String, Vec<String>>,
+    pub mutually_unreachable: BTreeMap<String, Vec<String>>,
     pub refuses: bool,
 }
 
@@ -93,7 +94,7 @@ impl Circles {
     pub(super) fn put(&mut self, signed: SignedList) -> &mut Circle {
         let id = signed.list.id();
         assign_name(&mut self.names, &id, &signed.list.name);
-        let new = || Circle { signed: signed.clone(), consent: 0, left: SortedMap::new(), names: LocalNames::new() };
+        let new = || Circle { signed: signed.clone(), consent: 0, left: BTreeMap::new(), names: LocalNames::new() };
         let circle = self.known.entry(id).or_insert_with(new);
         for (lab, entry) in &signed.list.labs {
             assign_name(&mut circle.names, lab, &entry.name);

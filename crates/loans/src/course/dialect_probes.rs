@@ -6,7 +6,8 @@
 //! A native node answers the probe too, so one answer proves nothing. After the first answer, the usual message is sent
 //! as well. Only an answer to a later probe marks the peer as generation 2026/2.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_wire::Address;
 
 /// The number of connections that must close without an answer before each probe.
@@ -25,7 +26,7 @@ struct DialectProbe {
 
 /// The probe state of each peer that has only closed connections so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct DialectProbes(SortedMap<Address, DialectProbe>);
+pub struct DialectProbes(BTreeMap<Address, DialectProbe>);
 
 impl DialectProbes {
     /// Records that the peer at `address` closed a connection instead of answering.

@@ -15,11 +15,10 @@ mod dialect_probes;
 mod replies;
 mod requests;
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::time::Duration;
 
 pub use dialect_probes::DialectProbes;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::course_state::CourseState;
 use mutirao_state_machine::requests::RequestTracker;
 use mutirao_state_machine::rng::Rng;
@@ -171,16 +170,16 @@ pub enum CourseNotice {
 pub struct CourseProtocol {
     pub settings: CourseSettings,
     pub stamper: EnvelopeStamper,
-    pub sessions: SortedMap<LinkId, CourseSession>,
-    pub peers: SortedMap<Address, CoursePeer>,
+    pub sessions: BTreeMap<LinkId, CourseSession>,
+    pub peers: BTreeMap<Address, CoursePeer>,
     /// For each link whose first heartbeat is unanswered, when to probe for generation 2026/2. `None` disables probing.
-    pub probes: Option<SortedMap<LinkId, Time>>,
+    pub probes: Option<BTreeMap<LinkId, Time>>,
     pub dialect_probes: DialectProbes,
     /// For each loan, when this master's offer expires, or when to ask the lender about a borrowed worker that is not
     /// connected.
-    pub loan_deadlines: SortedMap<Uuid, Time>,
+    pub loan_deadlines: BTreeMap<Uuid, Time>,
     /// For each open borrowed loan, when its worker went missing.
-    pub missing_since: SortedMap<Uuid, Time>,
+    pub missing_since: BTreeMap<Uuid, Time>,
     pub next_report: Time,
     /// Whether the last report was delivered.
     pub was_reported: Option<bool>,
@@ -210,12 +209,12 @@ impl CourseProtocol {
         CourseProtocol {
             settings,
             stamper: EnvelopeStamper::new(seed),
-            sessions: SortedMap::new(),
-            peers: SortedMap::new(),
+            sessions: BTreeMap::new(),
+            peers: BTreeMap::new(),
             probes: None,
             dialect_probes: DialectProbes::default(),
-            loan_deadlines: SortedMap::new(),
-            missing_since: SortedMap::new(),
+            loan_deadlines: BTreeMap::new(),
+            missing_since: BTreeMap::new(),
             next_report: Time::ZERO,
             was_reported: None,
             is_durable: false,

@@ -1,8 +1,8 @@
 //! Sends responses and caches them, so that a retried request gets a byte-identical response.
 
-use std::collections::VecDeque;
 
-use mutirao_sorted::SortedMap;
+use std::collections::{VecDeque, BTreeMap};
+
 use mutirao_state_machine::Effect;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::Body;
@@ -46,7 +46,7 @@ pub enum DedupResult {
 #[derive(Debug, Default)]
 pub(super) struct ReplyCache {
     /// The digest of each request, and its answer.
-    entries: SortedMap<RequestKey, (Uuid, Option<Box<Envelope>>)>,
+    entries: BTreeMap<RequestKey, (Uuid, Option<Box<Envelope>>)>,
     /// The keys in eviction order. Frequent requests (tasks, heartbeats and loan status queries) have a separate queue,
     /// so that a flood of tasks cannot evict a loan offer.
     order: [VecDeque<RequestKey>; 2],

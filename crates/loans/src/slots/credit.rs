@@ -6,10 +6,10 @@
 //! because the lender cannot use any of them. Each master measures with its own clock, so the two sides' totals differ
 //! slightly.
 
+use std::collections::BTreeMap;
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::ServerId;
 use mutirao_wire::credit::{CreditTotals, MAX_TOTAL};
 use mutirao_wire::slots::LoanSide;
@@ -63,16 +63,16 @@ impl PartnerCredit {
 /// The slot time lent to and borrowed from every partner.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CreditAccount {
-    rows: SortedMap<ServerId, PartnerCredit>,
+    rows: BTreeMap<ServerId, PartnerCredit>,
     /// The whole workers currently on loan, each with its partner and slot count.
-    whole: SortedMap<(LoanSide, ServerId), (ServerId, i32)>,
+    whole: BTreeMap<(LoanSide, ServerId), (ServerId, i32)>,
     is_unsaved: bool,
 }
 
 impl CreditAccount {
     /// Restores the totals of the previous run, with no slots in use.
     pub fn restored(mut stored: Vec<CreditTotals>) -> CreditAccount {
-        stored.order_by_key(|credit| Reverse(credit.exchanged()));
+        stored.sort_by_key(|credit| Reverse(credit.exchanged()));
         let idle = |total| SlotTime { total, slots: 0 };
         let rows = stored.into_iter().take(MAX_PARTNERS).map(|CreditTotals { peer, name, lent, borrowed, .. }| {
             (peer, PartnerCredit { name, since: Time::ZERO, lent: idle(lent), borrowed: idle(borrowed) })
@@ -144,7 +144,7 @@ impl CreditAccount {
     /// priority by claiming another's id.
     pub fn by_master(&self, after: Option<&ServerId>, now: Time) -> Vec<CreditTotals> {
         let mut entries: Vec<CreditTotals> = Vec::new();
-        let mut indices = SortedMap::new();
+        let mut indices = BTreeMap::new();
         for row in self.totals(None, now) {
             let tag = row.peer.tag().rsplit('/').next().unwrap_or_default();
             let index = *indices.entry(format!("{tag}/{}", row.name)).or_insert(entries.len());

@@ -7,10 +7,10 @@
 //! has none. The two links to a neighbour, one for lending and one for borrowing, are opened by the master that has the
 //! token, and stay open.
 
+use std::collections::BTreeMap;
 use std::borrow::Cow;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::REQUEST_TIMEOUT;
 use mutirao_state_machine::{Effect, LinkId, LogLevel, Outbox, Output};
@@ -157,10 +157,10 @@ struct ConnectTarget {
 pub(super) struct SlotLinks {
     /// This master's HELLO. Its `side` is set separately for each link.
     pub(super) hello: SlotHello,
-    table: SortedMap<LinkId, SlotLink>,
-    targets: SortedMap<(LoanSide, Address), ConnectTarget>,
+    table: BTreeMap<LinkId, SlotLink>,
+    targets: BTreeMap<(LoanSide, Address), ConnectTarget>,
     /// The permissions of the inbound links on which a neighbour has presented its token.
-    grants: SortedMap<LinkId, NeighbourGrant>,
+    grants: BTreeMap<LinkId, NeighbourGrant>,
     opened_count: u64,
     pub(super) out: Outbox<SlotNotice>,
 }
@@ -169,9 +169,9 @@ impl SlotLinks {
     pub(super) fn new(hello: SlotHello) -> SlotLinks {
         SlotLinks {
             hello,
-            table: SortedMap::new(),
-            targets: SortedMap::new(),
-            grants: SortedMap::new(),
+            table: BTreeMap::new(),
+            targets: BTreeMap::new(),
+            grants: BTreeMap::new(),
             opened_count: 0,
             out: Outbox::default(),
         }

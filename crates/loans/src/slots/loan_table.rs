@@ -6,9 +6,9 @@
 //! A loan starts with the first job, and ends when no job has run for [`LINGER`]. Consecutive jobs therefore form one
 //! loan, although the slot is returned after each. No scheduling decision depends on these records.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Outbox;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::slots::LoanSide;
@@ -60,7 +60,7 @@ impl SlotLoan {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct SlotLoanTable {
-    loans: SortedMap<SlotLoanKey, SlotLoan>,
+    loans: BTreeMap<SlotLoanKey, SlotLoan>,
     count: u64,
     /// When to check for expired loans.
     pub(super) due: Option<Time>,
@@ -220,7 +220,7 @@ impl SlotLoanTable {
 
     /// Maps each worker that is running jobs on lent or borrowed slots, depending on `side`, to the other master of the
     /// loan. If there are several, one is chosen.
-    pub(super) fn workers(&self, side: LoanSide) -> SortedMap<&ServerId, &ServerId> {
+    pub(super) fn workers(&self, side: LoanSide) -> BTreeMap<&ServerId, &ServerId> {
         let running = self.loans.iter().filter(|((it, ..), loan)| *it == side && loan.slots > 0);
         running.map(|((_, partner, worker), _)| (worker, partner)).collect()
     }

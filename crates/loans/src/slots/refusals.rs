@@ -35,7 +35,7 @@ pub(super) fn for_all_jobs(cause: Cause, detail: impl Into<String>) -> SlotRefus
 
 /// Joins all refusals into one text, to follow the lender's name. `None` if there are none.
 pub(super) fn to_text(refusals: &[SlotRefusal]) -> Option<String> {
-    let mut seen = mutirao_sorted::SortedSet::new();
+    let mut seen = std::collections::BTreeSet::new();
     let clauses = refusals.iter().map(|refusal| refusal.detail.clone()).filter(|clause| seen.insert(clause.clone()));
     clauses.reduce(|earlier, clause| format!("{earlier}, and {clause}"))
 }

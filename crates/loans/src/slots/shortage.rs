@@ -4,9 +4,9 @@
 //! Otherwise a job that was requeued after a failed attempt, or restored from disk, would seem to have waited since it
 //! was submitted.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::ServerId;
 use mutirao_wire::slots::{QualifiedMethod, SlotRequest, UserShare};
 use mutirao_wire::time::Time;
@@ -82,7 +82,7 @@ impl QueueBacklog {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct ShortageTracker {
-    ready_queues: SortedMap<ReadyQueueInfo, QueueBacklog>,
+    ready_queues: BTreeMap<ReadyQueueInfo, QueueBacklog>,
     /// The earliest time of the next poll, unless one is urgent.
     not_before: Time,
     /// When the next poll is due.

@@ -5,10 +5,9 @@
 //!
 //! The modules `borrower` and `lender` add the role-specific methods.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::{LinkId, LogLevel, Outbox, StateMachine};
 use mutirao_wire::slots::{LoanSide, SlotHello, SlotMessage};
@@ -257,7 +256,7 @@ impl SlotLoans {
 
     /// The workers whose slots this master is currently lending or borrowing, each with the other master of the loan.
     /// If there are several, one is chosen.
-    pub fn workers(&self, side: LoanSide) -> SortedMap<&ServerId, &ServerId> {
+    pub fn workers(&self, side: LoanSide) -> BTreeMap<&ServerId, &ServerId> {
         self.loan_table.workers(side)
     }
 
@@ -298,7 +297,7 @@ impl SlotLoans {
     }
 
     /// Finds the lent or borrowed workers with this id or name.
-    pub fn find_workers(&self, name: &str) -> SortedSet<&ServerId> {
+    pub fn find_workers(&self, name: &str) -> BTreeSet<&ServerId> {
         self.loan_table.find_workers(name).collect()
     }
 

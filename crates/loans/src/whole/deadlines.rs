@@ -1,14 +1,15 @@
 //! An index of each worker's next deadline, ordered by time, which avoids scanning all workers.
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_wire::ServerId;
 use mutirao_wire::time::Time;
 
 /// The next deadline of each worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct WorkerDeadlines {
-    due: SortedMap<ServerId, Time>,
-    order: SortedSet<(Time, ServerId)>,
+    due: BTreeMap<ServerId, Time>,
+    order: BTreeSet<(Time, ServerId)>,
 }
 
 impl WorkerDeadlines {
@@ -48,14 +49,14 @@ impl WorkerDeadlines {
 }
 
 /// Returns the keys of all matching entries. They are cloned so that the caller can modify the table while iterating.
-pub(super) fn keys_where<K: Clone, V>(table: &SortedMap<K, V>, matches: impl Fn(&V) -> bool) -> Vec<K> {
+pub(super) fn keys_where<K: Clone, V>(table: &BTreeMap<K, V>, matches: impl Fn(&V) -> bool) -> Vec<K> {
     table.iter().filter(|(_, value)| matches(value)).map(|(key, _)| key.clone()).collect()
 }
 
 /// Removes and returns all entries that match.
-// Equivalent to `SortedMap::extract_if`, which the minimum supported Rust version lacks.
+// Equivalent to `BTreeMap::extract_if`, which the minimum supported Rust version lacks.
 pub(super) fn remove_where<K: Ord + Clone, V>(
-    table: &mut SortedMap<K, V>,
+    table: &mut BTreeMap<K, V>,
     matches: impl Fn(&V) -> bool,
 ) -> Vec<(K, V)> {
     keys_where(table, matches).into_iter().filter_map(|key| table.remove_entry(&key)).collect()

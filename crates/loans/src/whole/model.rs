@@ -12,10 +12,9 @@
 //!
 //! The lease guarantees do depend on clocks, and are checked by the tests in `masters`.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::net::IpAddr;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::{LinkId, Output, StateMachine};
@@ -101,7 +100,7 @@ struct LoanModelState {
     masters: [Option<WorkerLoans>; 2],
     boots: [u64; 2],
     /// The number of copies in flight of each (receiver, message) pair. Messages may arrive in any order.
-    in_flight: SortedMap<(usize, MasterMessage), u8>,
+    in_flight: BTreeMap<(usize, MasterMessage), u8>,
     proposed: Vec<ProposalId>,
     worker: LoanModelWorker,
     /// Whether each master has yet to notice that the worker's session has ended.
@@ -112,7 +111,7 @@ struct LoanModelState {
     /// Whether A now needs a service that the worker does not offer.
     service_switched: bool,
     /// Which master has used the worker at each epoch.
-    used: SortedMap<Epoch, usize>,
+    used: BTreeMap<Epoch, usize>,
     used_twice: bool,
     followed_lower: bool,
     worked_for_a: bool,
@@ -254,14 +253,14 @@ impl LoanModelState {
         let mut state = LoanModelState {
             masters: [Some(loans(A, 1)), Some(loans(B, 1))],
             boots: [1, 1],
-            in_flight: SortedMap::new(),
+            in_flight: BTreeMap::new(),
             proposed: Vec::new(),
             worker,
             undetected_disconnect: [false, false],
             reserved: false,
             has_demand: true,
             service_switched: false,
-            used: SortedMap::new(),
+            used: BTreeMap::new(),
             used_twice: false,
             followed_lower: false,
             worked_for_a: false,

@@ -8,10 +8,10 @@ mod masters;
 mod third_party;
 mod worker;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{LinkId, Output, StateMachine};
 use mutirao_wire::time::Time;

@@ -1,10 +1,9 @@
 //! The user-facing views of whole-worker loans: the current list, the recently ended loans, and a one-sentence
 //! explanation of each state.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{LOANS_PAGE, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
 
@@ -62,7 +61,7 @@ impl WorkerLoans {
         let all = self.lender.views(now).into_iter().chain(self.borrower.views(now)).chain(slots);
         // A loan may have ended on the lender's side and continue on the borrower's, or the reverse. Show the side that
         // continues.
-        let mut listed: SortedMap<LoanId, LoanView> = SortedMap::new();
+        let mut listed: BTreeMap<LoanId, LoanView> = BTreeMap::new();
         for view in all.filter(|view| after.is_none_or(|after| view.loan_id > *after)) {
             let has_ended = |view: &LoanView| view.status == LoanState::Ended;
             if listed.get(&view.loan_id).is_none_or(|before| has_ended(before) || !has_ended(&view)) {

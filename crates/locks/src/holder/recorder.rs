@@ -1,5 +1,6 @@
 //! Publishes a schedule's status records in order, on a background thread so that no run is delayed.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
@@ -9,7 +10,6 @@ use mutirao_client::Client;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_os::PROGRAM;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;
 use mutirao_wire::time::Time;
 use serde::Serialize;
@@ -109,7 +109,7 @@ impl ScheduleRecorder {
 /// Publishes the latest value of each key until the queue is closed. `own` is the key and text of this process's
 /// schedule.
 fn publish_all(queue: &Receiver<PendingRecord>, own: (String, String)) {
-    let mut pending = SortedMap::new();
+    let mut pending = BTreeMap::new();
     let mut own = Some(own);
     let mut is_open = true;
     let mut has_warned = false;

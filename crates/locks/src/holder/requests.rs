@@ -11,9 +11,9 @@
 //! All requests are about the same lease and holder, so repeating them is harmless. The time of a lease counts from
 //! when the answered request was sent.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, LeaseAction, LeaseRequest};
 
@@ -81,7 +81,7 @@ pub(super) struct HedgedRequests {
     /// Index of the last node that answered, in `configured` followed by `discovered`.
     current: usize,
     goals: Vec<ActiveGoal>,
-    in_flight: SortedMap<u64, HedgedAttempt>,
+    in_flight: BTreeMap<u64, HedgedAttempt>,
     next: u64,
     generation: u64,
 }

@@ -1,9 +1,9 @@
 //! Tests the lock state machine (a *candidate* for the lease): alone with scripted answers, and as several candidates
 //! with watchdogs against a model of the ledger and a lossy network.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorCode, Lease, LeaseAction};
 use proptest::prelude::*;
@@ -469,7 +469,7 @@ struct LockModel {
     lease: Option<(String, u64, u64)>,
     fences: u64,
     /// Messages on their way: time of arrival, recipient, content.
-    in_transit: SortedMap<(u64, u64), (usize, CandidateInput)>,
+    in_transit: BTreeMap<(u64, u64), (usize, CandidateInput)>,
     sequence: u64,
     delay: u64,
     starts: Vec<u64>,
@@ -486,7 +486,7 @@ impl LockModel {
             has_exited: false,
         };
         let actors = (0..3).map(actor).collect();
-        let in_transit = SortedMap::new();
+        let in_transit = BTreeMap::new();
         LockModel { now: 0, actors, lease: None, fences: 0, in_transit, sequence: 0, delay, starts: Vec::new() }
     }
 

@@ -30,12 +30,11 @@ mod probes;
 mod pulls;
 mod rumors;
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use members::{GossipMember, MemberTable};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::requests::RequestFailure;
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::{Config, Effect, Outbox, StateMachine};
@@ -90,9 +89,9 @@ pub struct Gossip {
     own: Arc<GossipMember>,
     members: MemberTable,
     /// Direct observations of each member that has sent this node a packet.
-    contacts: SortedMap<ServerId, GossipContact>,
+    contacts: BTreeMap<ServerId, GossipContact>,
     /// The next timer of each member that is not `ALIVE`.
-    deadlines: SortedMap<(Time, ServerId), merge::MemberTimer>,
+    deadlines: BTreeMap<(Time, ServerId), merge::MemberTimer>,
     /// Some members that were removed from the table after being down too long. They are still probed, so that a
     /// partition of any length heals.
     lost: VecDeque<Arc<GossipMember>>,
@@ -146,8 +145,8 @@ impl Gossip {
         let mut gossip = Gossip {
             own: Arc::clone(members.get(server_id).expect("a node is a member")),
             members,
-            contacts: SortedMap::new(),
-            deadlines: SortedMap::new(),
+            contacts: BTreeMap::new(),
+            deadlines: BTreeMap::new(),
             lost: VecDeque::new(),
             unknown_nodes: VecDeque::new(),
             probes: probes::FailureDetector::default(),

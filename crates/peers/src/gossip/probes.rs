@@ -4,10 +4,10 @@
 //! If the member does not answer within half a period, three other members ping it too, and it is pinged over TCP. If
 //! there is still no answer a period later, it is suspected.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::FULL_MESH_LIMIT;
 use mutirao_wire::ServerId;
 use mutirao_wire::gossip::{Kind, Packet, Rumor, State};
@@ -37,7 +37,7 @@ const UDP_FAILURES: u8 = 3;
 #[derive(Debug, Default)]
 pub(super) struct FailureDetector {
     /// The running probes by number.
-    running: SortedMap<u64, MemberProbe>,
+    running: BTreeMap<u64, MemberProbe>,
     last_number: u64,
     next_period: Option<Time>,
     periods: u64,

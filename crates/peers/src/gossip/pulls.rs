@@ -3,7 +3,8 @@
 //! The list is only ever pulled. An unknown node becomes a member when a member has connected to it and pulled its
 //! list.
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_wire::gossip::{MemberPage, Packet, Pull, Request};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ServerId};
@@ -21,8 +22,8 @@ const MAX_BUCKETS: usize = 1024;
 #[derive(Debug, Default)]
 pub(super) struct MemberPulls {
     /// The running pulls by address, each with the last id received so far.
-    running: SortedMap<Address, Option<ServerId>>,
-    waiting: SortedSet<Address>,
+    running: BTreeMap<Address, Option<ServerId>>,
+    waiting: BTreeSet<Address>,
     /// The earliest time at which a digest mismatch may trigger the next pull. Such a pull is called a *repair*.
     next_repair: Time,
 }

@@ -4,7 +4,8 @@
 //! A row's key is its id, unless that is unknown or taken, and then its address. So keys are unique, and a peer never
 //! hides another one that has copied its id.
 
-use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_state_machine::LogLevel;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Learnt, NodeEntry, Status};
@@ -19,9 +20,9 @@ impl Registry {
         // A native node is looked up by its id, so that key must go to an address at which it answers.
         let comes_first =
             |peer: &RegistryPeer| !peer.is_named || (peer.status == Status::Alive && !peer.is_third_party());
-        rows.order_by_key(|peer| (!comes_first(peer), peer.identified_at));
-        let addresses: SortedSet<String> = rows.iter().map(|peer| peer.address.to_string()).collect();
-        let mut ids = SortedSet::new();
+        rows.sort_by_key(|peer| (!comes_first(peer), peer.identified_at));
+        let addresses: BTreeSet<String> = rows.iter().map(|peer| peer.address.to_string()).collect();
+        let mut ids = BTreeSet::new();
         let entry = |peer: &&RegistryPeer| {
             let mut entry = peer.view(self.timeout, now);
             // Some programs use an address as their id, and that may be another row's.
@@ -31,7 +32,7 @@ impl Registry {
             entry
         };
         let mut entries: Vec<NodeEntry> = rows.iter().map(entry).collect();
-        entries.order_by(|one, other| one.key.cmp(&other.key));
+        entries.sort_by(|one, other| one.key.cmp(&other.key));
         entries
     }
 
@@ -46,7 +47,7 @@ impl Registry {
         let rank = |peer: &RegistryPeer| {
             (peer.status == Status::Alive, peer.is_named, peer.last_seen, peer.learnt == Learnt::Configured)
         };
-        let mut best: SortedMap<String, &RegistryPeer> = SortedMap::new();
+        let mut best: BTreeMap<String, &RegistryPeer> = BTreeMap::new();
         for peer in others() {
             let known = best.entry(peer.key()).or_insert(peer);
             if rank(peer) > rank(known) {

@@ -1,6 +1,7 @@
 //! Read-only views of the registry for client redirects, the consensus group and loans.
 
-use mutirao_sorted::{SliceOrder, SortedMap};
+use std::collections::BTreeMap;
+
 use mutirao_state_machine::masters::{MasterView, RegistryView};
 use mutirao_state_machine::{LinkId, masters};
 use mutirao_wire::third_party::PeerLoad;
@@ -67,7 +68,7 @@ impl Registry {
             })
         });
         let mut found: Vec<ConnectedMaster<'_>> = found.collect();
-        found.order_by_key(|master| (master.score, master.link));
+        found.sort_by_key(|master| (master.score, master.link));
         found.dedup_by(|one, other| one.presence.server_id == other.presence.server_id);
         found
     }
@@ -86,14 +87,14 @@ impl Registry {
             Some(ThirdPartyTarget { score: peer.score(), address: &peer.address, load: peer.load()?, name })
         });
         let mut found: Vec<ThirdPartyTarget<'_>> = found.collect();
-        found.order_by_key(|target| target.score);
+        found.sort_by_key(|target| target.score);
         found
     }
 
     /// What the consensus group needs from the registry: one entry per native master, and the number of configured
     /// peers that have not answered.
     pub fn group_view(&self, now: Time) -> RegistryView {
-        let mut masters: SortedMap<&ServerId, MasterView> = SortedMap::new();
+        let mut masters: BTreeMap<&ServerId, MasterView> = BTreeMap::new();
         for peer in self.peers.values().filter(|peer| !peer.is_self) {
             let (Some(server_id), Some(presence)) = (&peer.server_id, &peer.presence) else { continue };
             if presence.role != Role::Master {
@@ -130,8 +131,8 @@ impl Registry {
     /// The other known masters, native and third-party, one entry per id. `member` is set if the master reports a
     /// group.
     pub fn loan_peers(&self) -> Vec<masters::LoanPeer> {
-        let mut found: SortedMap<&ServerId, masters::LoanPeer> = SortedMap::new();
-        let unanswered: SortedMap<&Address, ServerId> = (self.peers.values())
+        let mut found: BTreeMap<&ServerId, masters::LoanPeer> = BTreeMap::new();
+        let unanswered: BTreeMap<&Address, ServerId> = (self.peers.values())
             .filter(|peer| peer.answers_no_heartbeat())
             .filter_map(|peer| Some((&peer.address, ServerId::new(peer.address.to_string())?)))
             .collect();

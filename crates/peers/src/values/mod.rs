@@ -11,12 +11,11 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::value_record::{ValueBatch, ValueRecord};
 use mutirao_state_machine::{LinkId, Outbox, StateMachine};
 use mutirao_wire::gossip::ValueNote;
@@ -63,7 +62,7 @@ pub enum ValuesNotice {
 #[derive(Debug, Default)]
 struct UnstoredValues {
     /// Replicated records, which are already in the table.
-    replicas: SortedMap<Arc<str>, Arc<ValueRecord>>,
+    replicas: BTreeMap<Arc<str>, Arc<ValueRecord>>,
     /// Client writes, in order of arrival.
     writes: ValueBatch,
     /// The total size of `writes`. `new_keys` and `new_bytes` are upper bounds on how much they grow the table.

@@ -7,10 +7,9 @@
 //! A repair compares the tables with the crate `negentropy`, so its traffic grows with the differences, not with the
 //! number of keys.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::gossip::{Bits, ValueNote};
 use mutirao_wire::shared::{Entry, Replicate, Replicated, Version};
@@ -53,7 +52,7 @@ const REPLICA_LIMIT_FACTOR: usize = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct ValueReplication {
-    sources: SortedMap<Address, ValueSource>,
+    sources: BTreeMap<Address, ValueSource>,
     next_repair: Time,
     has_repaired: bool,
     /// When this node stops waiting for the cluster's values. `None` once it is ready.

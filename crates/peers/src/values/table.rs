@@ -1,10 +1,10 @@
 //! The table of shared values, which holds the latest record of each key. Merging the same records in any order gives
 //! the same table, until tombstones are dropped.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::value_record::ValueRecord;
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::time::Time;
@@ -34,14 +34,14 @@ pub(super) struct RecordSummary {
 #[derive(Debug, Default)]
 pub struct ValueTable {
     /// The records by change number, in the order in which they reached this node.
-    changes: SortedMap<u64, Arc<ValueRecord>>,
-    pub(super) by_hash: SortedMap<KeyHash, RecordSummary>,
-    live: SortedMap<Arc<str>, Arc<ValueRecord>>,
-    tombstones: SortedSet<(u64, KeyHash)>,
-    expiries: SortedSet<(Time, u64)>,
+    changes: BTreeMap<u64, Arc<ValueRecord>>,
+    pub(super) by_hash: BTreeMap<KeyHash, RecordSummary>,
+    live: BTreeMap<Arc<str>, Arc<ValueRecord>>,
+    tombstones: BTreeSet<(u64, KeyHash)>,
+    expiries: BTreeSet<(Time, u64)>,
     /// The change numbers of tombstones that were dropped from the table. They stay in `changes` for a while, because
     /// clients that watch for changes may not have seen them yet.
-    dropped: SortedSet<u64>,
+    dropped: BTreeSet<u64>,
     /// The number of the latest change that is no longer available to watchers.
     pub lost: u64,
     /// The number of the latest change.
@@ -115,7 +115,7 @@ impl ValueTable {
     }
 
     /// The records that have a value.
-    pub fn live(&self) -> &SortedMap<Arc<str>, Arc<ValueRecord>> {
+    pub fn live(&self) -> &BTreeMap<Arc<str>, Arc<ValueRecord>> {
         &self.live
     }
 

@@ -8,12 +8,12 @@
 //! An orphaned process is reparented to PID 1, or to a subreaper. In a container, PID 1 may be this node. Orphans that
 //! exit remain zombies until they are reaped, and the process table has a limited size.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::AsFd;
 use std::process::{Child, Command};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
-use mutirao_sorted::SortedSet;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Soft limit of open files at the start of this process. Set when the limit is raised.
@@ -27,11 +27,11 @@ const FD_HEADROOM: u64 = 256;
 /// children.
 static SPAWN_LOCK: RwLock<()> = RwLock::new(());
 
-static CHILDREN: Mutex<ChildTable> = Mutex::new(ChildTable { awaited: SortedSet::new(), starting: 0, raised: None });
+static CHILDREN: Mutex<ChildTable> = Mutex::new(ChildTable { awaited: BTreeSet::new(), starting: 0, raised: None });
 
 struct ChildTable {
     /// Children whose exit status this process will read.
-    awaited: SortedSet<u32>,
+    awaited: BTreeSet<u32>,
     /// Number of children that are being started.
     starting: usize,
     /// The raised limit on open files, saved here while the limit is temporarily lowered to start children.

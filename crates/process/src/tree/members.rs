@@ -4,10 +4,10 @@
 //! A process id may be reused at any time. On Linux, a single process is therefore signalled through a descriptor
 //! (pidfd), which is opened before the start time of the process is checked.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::process::Command;
 
-use mutirao_sorted::SortedMap;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process, test_kill_process_group};
 
@@ -62,7 +62,7 @@ struct ProcStat {
 
 /// The processes of a tree at one moment.
 #[derive(Default)]
-pub(super) struct TreeSample(SortedMap<i32, ProcStat>);
+pub(super) struct TreeSample(BTreeMap<i32, ProcStat>);
 
 impl TreeSample {
     pub(super) fn ids(&self) -> Vec<i32> {
@@ -187,8 +187,8 @@ impl TreeMembers {
         sample.runnable_threads() > 0 || sample.0.values().any(|entry| entry.awaits_disk)
     }
 
-    fn find(&self) -> SortedMap<i32, ProcStat> {
-        let mut found = SortedMap::new();
+    fn find(&self) -> BTreeMap<i32, ProcStat> {
+        let mut found = BTreeMap::new();
         // Search twice. A process whose parent exits during the first pass may be missed, but the second finds it among
         // the adopted orphans.
         for _ in 0..2 {

@@ -1,5 +1,6 @@
 //! An event loop's pool of backend connections. Each connection has a key, and is either serving a client or idle.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,7 +8,6 @@ use std::time::{Duration, Instant};
 use mio::Registry;
 use mio::event::Event;
 use mio::net::TcpStream;
-use mutirao_sorted::SortedMap;
 use mutirao_transport::stream::TransportStream;
 use slab::Slab;
 
@@ -28,7 +28,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct BackendPool {
     connections: Slab<BackendConn>,
     /// The keys of the idle connections by backend id, most recently used last.
-    idle: SortedMap<u64, Vec<usize>>,
+    idle: BTreeMap<u64, Vec<usize>>,
     pub(super) next_sweep: Option<Instant>,
 }
 

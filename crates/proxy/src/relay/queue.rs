@@ -2,12 +2,12 @@
 //!
 //! All event loops share one queue. With a queue per loop, the loop that releases a backend would always reacquire it.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use mutirao_sorted::SortedMap;
 
 use crate::{Algorithm, BackendLease, NoBackend, ProxyRoute, ProxyState, RoutingTable};
 
@@ -58,7 +58,7 @@ pub(super) struct WaitQueue {
 #[derive(Default)]
 struct WaitingRequests {
     /// The waiting requests of each class, by ticket number.
-    classes: SortedMap<WaitClass, SortedMap<u64, (PickRequest, ClientKey)>>,
+    classes: BTreeMap<WaitClass, BTreeMap<u64, (PickRequest, ClientKey)>>,
     issued: u64,
 }
 
@@ -94,7 +94,7 @@ impl WaitQueue {
         let mut waiting = self.lock();
         let mut served = Vec::new();
         // The groups of requests whose first request may still get a backend, ordered by that request's ticket number.
-        let mut open: SortedMap<_, _> =
+        let mut open: BTreeMap<_, _> =
             waiting.classes.values_mut().map(|it| (it.keys().next().copied(), it)).collect();
         while let Some((_, class)) = open.pop_first() {
             let Some((request, _)) = class.values_mut().next() else { continue };

@@ -12,10 +12,9 @@ pub mod search;
 mod tests;
 pub mod usage;
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::time::Time;
@@ -108,7 +107,7 @@ pub struct History {
     /// Within each ring, `seq` is strictly increasing and `at` is non-decreasing.
     rings: [VecDeque<HistoryRecord>; RINGS.len()],
     seq: u64,
-    names: SortedMap<ServerId, Arc<str>>,
+    names: BTreeMap<ServerId, Arc<str>>,
     /// The size of `names` after it was last pruned.
     names_in_use: usize,
     pub usage: usage::UsageMeter,
@@ -211,7 +210,7 @@ impl History {
     /// true for it.
     pub fn record_name(&mut self, node: &ServerId, name: &str, is_present: impl Fn(&ServerId) -> bool) {
         if self.names.len() > 2 * self.names_in_use + 1000 {
-            let used: SortedSet<&ServerId> = self.rings.iter().flatten().flat_map(|record| &record.node).collect();
+            let used: BTreeSet<&ServerId> = self.rings.iter().flatten().flat_map(|record| &record.node).collect();
             self.names.retain(|node, _| used.contains(node) || is_present(node));
             self.names_in_use = self.names.len();
         }

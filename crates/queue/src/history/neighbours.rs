@@ -1,9 +1,9 @@
 //! History records about neighbours: their finished guest jobs, and when *inbound* neighbours (those that connect to
 //! this master) connected and disconnected.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mutirao_sorted::SortedSet;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::guests::{GuestView, NeighbourView};
 use mutirao_wire::time::{Time, age_text};
@@ -45,7 +45,7 @@ impl History {
     /// The neighbours that have recently connected to this master. Each comes with the `NeighbourView` to show in case
     /// it is no longer connected. `uptime` is this master's uptime.
     pub fn inbound_neighbours(&self, uptime: Duration, now: Time) -> impl Iterator<Item = (&ServerId, NeighbourView)> {
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         self.rings[1].iter().rev().filter_map(move |record| {
             let RecordPayload::Event { kind, facts, .. } = &record.payload else { return None };
             let why_gone = match facts {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::{Identity, JobNumber};
 use mutirao_wire::facts::Facts;
 use mutirao_wire::time::{Time, span_text};
@@ -106,10 +105,10 @@ impl History {
                     ring.partition_point(|record| record.seq <= since || record.at < millis(now) - SINCE_WINDOW_MS);
                 found.extend(ring.range(first..).filter(matches).take(limit));
             }
-            found.order_by_key(|record| record.seq);
+            found.sort_by_key(|record| record.seq);
         } else {
             found.extend(self.rings.iter().flat_map(|ring| ring.iter().rev().filter(matches).take(limit + 1)));
-            found.order_by_key(|record| std::cmp::Reverse(record.seq));
+            found.sort_by_key(|record| std::cmp::Reverse(record.seq));
         }
         let mut answer = HistoryAnswer::default();
         let mut bytes = 0;

@@ -174,7 +174,7 @@ fn paging_returns_each_entry_once_while_jobs_finish_and_a_master_is_down() {
             let Some(next) = answer.next else { break };
             query.before = Some(next);
         }
-        assert_eq!((all.len(), SortedSet::from_iter(all.iter().map(|entry| &entry.about)).len()), (600, 600));
+        assert_eq!((all.len(), BTreeSet::from_iter(all.iter().map(|entry| &entry.about)).len()), (600, 600));
         assert!(is_away || all.is_sorted_by_key(|entry| entry.age));
     }
 }

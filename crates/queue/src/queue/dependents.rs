@@ -5,9 +5,9 @@
 //! A *gate* is where jobs with the same dependencies wait. A *pinned* job is kept past its expiry, because a dependent
 //! job may still need its outputs.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
@@ -116,7 +116,7 @@ impl Queue {
 
     /// Whether this batch or any batch upstream of it has outdated jobs.
     pub(super) fn is_pipeline_outdated(&mut self, name: &BatchName, now: Time) -> bool {
-        let mut visited = SortedSet::from([name.clone()]);
+        let mut visited = BTreeSet::from([name.clone()]);
         let mut next = vec![name.clone()];
         while let Some(name) = next.pop() {
             let (is_outdated, stamps) = self.batches_mut().review_versions(&name);

@@ -12,10 +12,9 @@
 //!      └────────────────────────────────────────────── written ──────────────────────────┘  then all postponed writes
 //! ```
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::{JobNumber, WriteSeq};
 use mutirao_wire::time::{Backoff, Seconds, Time};
 use mutirao_wire::{MAX_QUOTE, quote};
@@ -85,10 +84,10 @@ pub struct WriteTracker {
     /// The writes in flight, in ticket order.
     pending: VecDeque<PendingWrite>,
     /// Jobs whose state must be written again.
-    states: SortedSet<JobNumber>,
+    states: BTreeSet<JobNumber>,
     /// Jobs whose removal must be retried.
-    removes: SortedSet<JobNumber>,
-    rewrites: SortedSet<JobNumber>,
+    removes: BTreeSet<JobNumber>,
+    rewrites: BTreeSet<JobNumber>,
     failing: Option<DiskFailure>,
     /// When the first slow write was sent. Set only once the slowness has been reported.
     slowdown: Option<Time>,

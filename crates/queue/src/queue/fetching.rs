@@ -3,7 +3,8 @@
 //! A worker whose inputs arrive slowly reports this, and then asks for permission before it starts the job. Such an
 //! attempt can therefore be revoked immediately, without an answer from its worker, and no command runs twice.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::Attempt;
 use mutirao_wire::time::Time;
@@ -13,7 +14,7 @@ use super::job::Job;
 use super::state_machine::{AttemptFailure, Queue};
 
 /// The jobs whose workers are still fetching files or installing an environment.
-pub(super) type FetchingJobs = SortedMap<JobNumber, FetchState>;
+pub(super) type FetchingJobs = BTreeMap<JobNumber, FetchState>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FetchState {

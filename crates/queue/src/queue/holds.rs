@@ -14,9 +14,9 @@
 //! A held attempt counts towards the attempt limit only if a worker claims it, or if its worker is known and may have
 //! crashed while running it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::attempts::WorkerProcessHistory;
 use mutirao_state_machine::grace_policy::GracePolicy;
@@ -57,12 +57,12 @@ struct HeldJob {
 pub(super) struct HeldJobs {
     /// How long a job is held back.
     duration: Duration,
-    jobs: SortedMap<JobNumber, HeldJob>,
-    by_worker: SortedMap<ServerId, SortedSet<JobNumber>>,
+    jobs: BTreeMap<JobNumber, HeldJob>,
+    by_worker: BTreeMap<ServerId, BTreeSet<JobNumber>>,
     /// The workers for which more than one job was held.
-    multi_job_workers: SortedSet<ServerId>,
+    multi_job_workers: BTreeSet<ServerId>,
     /// The number and start time of each attempt that was running before the restart.
-    pub(super) restored_attempts: SortedMap<JobNumber, (u32, SignedTime)>,
+    pub(super) restored_attempts: BTreeMap<JobNumber, (u32, SignedTime)>,
     /// When to next look for running attempts to persist. Only meaningful while attempts are running.
     next_check: Time,
 }
@@ -135,7 +135,7 @@ impl HeldJobs {
     pub(super) fn check_invariants(&self, table: &JobTable) {
         let HeldJobs { jobs, by_worker, .. } = self;
         let known = jobs.values().filter(|hold| hold.worker.is_some());
-        assert_eq!(known.count(), by_worker.values().map(SortedSet::len).sum::<usize>());
+        assert_eq!(known.count(), by_worker.values().map(BTreeSet::len).sum::<usize>());
         for (number, hold) in jobs {
             let is_listed = |worker| by_worker.get(worker).is_some_and(|jobs| jobs.contains(number));
             assert!(hold.worker.as_ref().is_none_or(is_listed), "{number:?}");

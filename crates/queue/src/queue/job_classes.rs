@@ -3,7 +3,8 @@
 //! Jobs belong to the same *workload* if they agree in service, method, queue, batch, user, needs and locality. A
 //! workload has one *job class*, and therefore one ready queue, for each [`PlacementScope`].
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_state_machine::time_requirement::TimeRequirement;
 use mutirao_wire::{BatchName, JobOptions, Needs, QueueName, ServiceName};
@@ -91,7 +92,7 @@ pub struct JobClasses {
     entries: Vec<WorkloadEntry>,
     free: Vec<WorkloadId>,
     /// The workloads of each service.
-    workloads: SortedMap<ServiceName, SortedMap<WorkloadKey, WorkloadId>>,
+    workloads: BTreeMap<ServiceName, BTreeMap<WorkloadKey, WorkloadId>>,
     /// The most recently acquired workload.
     last_used: WorkloadId,
     /// The number of workloads whose jobs need several slots, a declared amount of memory, or named resources.
@@ -322,7 +323,7 @@ impl JobClasses {
 
     /// Panics if the tables are inconsistent.
     pub(super) fn check_invariants(&self) {
-        let listed = self.workloads.values().map(SortedMap::len).sum::<usize>();
+        let listed = self.workloads.values().map(BTreeMap::len).sum::<usize>();
         assert_eq!(listed + self.free.len(), self.entries.len(), "each entry is in use or free");
         for (service, keys) in &self.workloads {
             assert!(!keys.is_empty(), "empty services are dropped");

@@ -2,10 +2,9 @@
 //! are limited. Clients see no attempt before its assignment is sent, and no result before it is durable. With a
 //! healthy disk and workers, every job finishes.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::{
     Effect, JobNumber, JobSpec, JobWrite, Outcome, Output, QueueConfig, StateMachine, StoredJob, StoredState, WriteSeq,
@@ -117,16 +116,16 @@ struct QueueModel {
     /// The writes in flight.
     writes: VecDeque<(WriteSeq, JobWrite)>,
     /// The content of the disk.
-    disk: SortedMap<JobNumber, (JobSpec, StoredState)>,
-    submitted: SortedMap<JobNumber, u32>,
-    guarantees: SortedMap<JobNumber, JobGuarantees>,
-    refused: SortedSet<JobNumber>,
+    disk: BTreeMap<JobNumber, (JobSpec, StoredState)>,
+    submitted: BTreeMap<JobNumber, u32>,
+    guarantees: BTreeMap<JobNumber, JobGuarantees>,
+    refused: BTreeSet<JobNumber>,
     /// Every attempt ever started, with its worker.
     started: Vec<(Attempt, ServerId)>,
     /// The attempts whose assignments were released to a worker.
-    sent: SortedSet<Attempt>,
+    sent: BTreeSet<Attempt>,
     /// The attempts that a worker has successfully claimed.
-    claimed: SortedSet<Attempt>,
+    claimed: BTreeSet<Attempt>,
     failing: bool,
     slow: bool,
     results: u32,
@@ -155,13 +154,13 @@ impl QueueModel {
             now: Time::ZERO,
             last_seq: WriteSeq(0),
             writes: VecDeque::new(),
-            disk: SortedMap::new(),
-            submitted: SortedMap::new(),
-            guarantees: SortedMap::new(),
-            refused: SortedSet::new(),
+            disk: BTreeMap::new(),
+            submitted: BTreeMap::new(),
+            guarantees: BTreeMap::new(),
+            refused: BTreeSet::new(),
             started: Vec::new(),
-            sent: SortedSet::new(),
-            claimed: SortedSet::new(),
+            sent: BTreeSet::new(),
+            claimed: BTreeSet::new(),
             failing: false,
             slow: false,
             results: 0,

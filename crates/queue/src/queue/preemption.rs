@@ -1,9 +1,9 @@
 //! Stops running jobs so that others can start, and records what that has cost them. The scheduler decides which job is
 //! preempted, and a user can requeue one by hand. Neither counts as an attempt.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, ErrorAnswer, JobTask, JobView, ServerId};
@@ -20,7 +20,7 @@ const MAX_UNCOUNTED: u8 = 200;
 const UPLOAD_TIME: Duration = Duration::from_secs(600);
 
 /// The workers on which a preempted job may still be stopping, and until when.
-pub(super) type StoppingWorkers = SortedMap<ServerId, Time>;
+pub(super) type StoppingWorkers = BTreeMap<ServerId, Time>;
 
 /// What a job has saved, and how often it was preempted. Not persisted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

@@ -5,9 +5,9 @@
 //! the most urgent, so a job of priority 9 overtakes jobs of priority 0 that have waited up to 90 s longer. No job
 //! starves, because the keys of new jobs keep growing.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::ring_map::RingMap;
 use mutirao_state_machine::ring_set::{RingSet, earlier};
@@ -60,7 +60,7 @@ pub struct ReadyQueues {
     /// The ready queues, indexed by job class. `None` if the class has no unfinished jobs.
     queues: Vec<Option<Box<ReadyQueue>>>,
     /// For each service, the job classes that have a ready queue, with their methods.
-    services: SortedMap<ServiceName, SortedMap<JobClassId, ServiceName>>,
+    services: BTreeMap<ServiceName, BTreeMap<JobClassId, ServiceName>>,
     heads: RingMap<SchedulingKey, JobClassId>,
     /// The most recently closed ready queue, kept so that the next batch can reuse its allocation.
     spare: Option<Box<ReadyQueue>>,
@@ -274,7 +274,7 @@ impl ReadyQueues {
         );
         assert_eq!(queues().count(), self.count);
         assert!(self.services.values().all(|methods| !methods.is_empty()), "empty services are dropped");
-        let classes = || self.services.values().flat_map(SortedMap::keys);
+        let classes = || self.services.values().flat_map(BTreeMap::keys);
         assert_eq!(classes().count(), self.count);
         assert!(classes().all(|class| self.get(*class).is_some()), "each listed class has its ready queue");
         for queue in queues() {

@@ -12,9 +12,9 @@
 //! numbers. The primary uses an even number only after its backup has stored that start, and never once the job is
 //! *contested*, which means that the two have been out of contact.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{JobEnd, JobNumber, RestoreHistory};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
@@ -40,7 +40,7 @@ pub(super) struct ReplicaTables {
     pub(super) changed: Vec<JobNumber>,
     /// The parked (not schedulable) jobs, each with its saved [`Job::since`] and, if known, the master responsible for
     /// running it.
-    pub(super) parked: SortedMap<JobNumber, (SignedTime, Option<ServerId>)>,
+    pub(super) parked: BTreeMap<JobNumber, (SignedTime, Option<ServerId>)>,
     /// The numbers of jobs that succeeded and failed (NOK or BURIED) on another master.
     pub(super) ended_elsewhere: (u64, u64),
     pub(super) restore_history: RestoreHistory,

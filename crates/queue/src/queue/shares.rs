@@ -3,7 +3,8 @@
 //!
 //! A queue is identified by an optional name, where `None` means the default queue.
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::batch_control::{StoredControls, Throttle};
 use mutirao_wire::time::Time;
@@ -20,10 +21,10 @@ use super::subtotals::{counts_by, matches_query};
 use super::table::JobTable;
 
 /// The queues with a configured weight or limit.
-pub(super) type ShareSettings = SortedMap<Option<QueueName>, Share>;
+pub(super) type ShareSettings = BTreeMap<Option<QueueName>, Share>;
 
 /// The batches for which their users have set something.
-pub(super) type BatchControls = SortedMap<BatchName, StoredControls>;
+pub(super) type BatchControls = BTreeMap<BatchName, StoredControls>;
 
 fn named(name: &ServiceName) -> Option<&ServiceName> {
     Some(name).filter(|name| name.as_str() != DEFAULT_QUEUE)
@@ -31,7 +32,7 @@ fn named(name: &ServiceName) -> Option<&ServiceName> {
 
 /// Each user's current usage on local and borrowed workers: the slot count, and the running jobs per queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct UserUsage(SortedMap<String, (u64, SortedMap<String, u64>)>);
+pub(super) struct UserUsage(BTreeMap<String, (u64, BTreeMap<String, u64>)>);
 
 impl UserUsage {
     /// Adds a running job (`step` 1) or subtracts it (-1).
@@ -180,7 +181,7 @@ impl<'a> QueueShares<'a> {
             |name: &ServiceName| named(name).is_none() || self.settings.contains_key(&named(name).cloned());
         let default = ServiceName::new(DEFAULT_QUEUE);
         let names = self.table.subtotals.queues.keys().chain(self.settings.keys().flatten()).chain(&default);
-        let names: SortedSet<_> =
+        let names: BTreeSet<_> =
             names.filter(|name| matches_query(query, name) && wanted(name, is_configured(name))).collect();
         let shown_in_default =
             |status: JobStatus| self.table.shown[status as usize] - self.table.subtotals.named_shown[status as usize];

@@ -13,7 +13,8 @@
 //! Speculative attempts are not persisted. Their numbers are far above the job's regular attempt numbers, so the rest
 //! of the queue ignores reports about them, even after a restart.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_state_machine::{JobNumber, LogLevel};
 use mutirao_wire::slots::{SPECULATIVE_STEP, isolated_method};
@@ -37,8 +38,8 @@ struct SpeculativeAttempt {
 pub struct SpeculativeAttempts {
     /// The jobs that run on a borrowed slot in a sandbox without network access, each with the last attempt number that
     /// was assigned to it.
-    guests: SortedMap<JobNumber, u32>,
-    running: SortedMap<JobNumber, SpeculativeAttempt>,
+    guests: BTreeMap<JobNumber, u32>,
+    running: BTreeMap<JobNumber, SpeculativeAttempt>,
 }
 
 impl SpeculativeAttempts {

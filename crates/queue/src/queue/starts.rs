@@ -74,7 +74,7 @@ pub(super) struct StartReservations {
     /// The jobs that were reserved one period earlier than those in `recent`.
     older: Vec<JobNumber>,
     /// The jobs whose limits were raised while they were running; see [`Queue::jobs_with_raised_limits`].
-    pub(super) raised_limits: mutirao_sorted::SortedSet<JobNumber>,
+    pub(super) raised_limits: std::collections::BTreeSet<JobNumber>,
 }
 
 impl StartReservations {

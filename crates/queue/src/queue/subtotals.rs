@@ -3,7 +3,8 @@
 //! A batch, queue or owner has a row as long as one of its jobs is kept. A job that was submitted without `JobOptions`
 //! has none of the three, and so is counted in no row.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_state_machine::time_requirement::TimeRequirement;
 use mutirao_wire::{BatchName, JobCounts, JobOptions, JobStatus, NamesQuery, Needs, QueueName, ServiceName, Submit};
 
@@ -52,10 +53,10 @@ impl SubtotalRow {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Subtotals {
-    pub(super) batches: SortedMap<BatchName, SubtotalRow>,
-    pub(super) queues: SortedMap<QueueName, SubtotalRow>,
+    pub(super) batches: BTreeMap<BatchName, SubtotalRow>,
+    pub(super) queues: BTreeMap<QueueName, SubtotalRow>,
     /// The rows of the owners whose names are valid user names.
-    owners: SortedMap<ServiceName, SubtotalRow>,
+    owners: BTreeMap<ServiceName, SubtotalRow>,
     /// The job counts of all named queues together, by status.
     pub(super) named: [u64; STATUSES],
     /// Like `named`, but by client-visible status.
@@ -72,7 +73,7 @@ pub(super) struct Subtotals {
 }
 
 impl Subtotals {
-    fn tables(&mut self) -> [&mut SortedMap<ServiceName, SubtotalRow>; 3] {
+    fn tables(&mut self) -> [&mut BTreeMap<ServiceName, SubtotalRow>; 3] {
         [&mut self.batches, &mut self.queues, &mut self.owners]
     }
 

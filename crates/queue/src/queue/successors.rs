@@ -10,7 +10,8 @@
 //! elsewhere until its worker has returned it or is gone. Its first attempt is persisted in advance (see `starts`), so a
 //! restart treats it like any job that was about to start.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::schedule::AttemptLimits;
 use mutirao_wire::time::Time;
@@ -22,7 +23,7 @@ use super::{Queue, QueueNotice};
 /// The jobs that wait on workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Successors {
-    jobs: SortedMap<JobNumber, Successor>,
+    jobs: BTreeMap<JobNumber, Successor>,
     /// Whether one was lost, stopped or changed since [`Queue::take_successors_changed`] was called.
     has_changed: bool,
 }

@@ -4,10 +4,9 @@
 //! nothing extra. Only superseded attempts, such as recalled ones, are kept in [`PastAttempts`], and they are not
 //! persisted. An attempt may be listed twice, in which case its first end counts.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
 use mutirao_wire::timeline::{AttemptKind, AttemptState, TimelineAnswer, TimelineCursor, TimelineQuery};
@@ -60,8 +59,8 @@ struct TimelinePage<'a> {
     name_of: &'a dyn Fn(&ServerId) -> Option<&'a str>,
     now: SignedTime,
     answer: TimelineAnswer,
-    workers: SortedMap<ServerId, u64>,
-    kinds: SortedMap<AttemptKind, u64>,
+    workers: BTreeMap<ServerId, u64>,
+    kinds: BTreeMap<AttemptKind, u64>,
     bytes: usize,
 }
 
@@ -164,7 +163,7 @@ impl QueueReport<'_> {
         let answer = TimelineAnswer { clock: now.since(Time::ZERO), ..TimelineAnswer::default() };
         let now = SignedTime::at(now);
         let mut page =
-            TimelinePage { query, name_of, now, answer, workers: SortedMap::new(), kinds: SortedMap::new(), bytes: 0 };
+            TimelinePage { query, name_of, now, answer, workers: BTreeMap::new(), kinds: BTreeMap::new(), bytes: 0 };
         // A restart resets the clock, so a cursor from an earlier boot starts again from the beginning.
         let boot = u64::from(self.ids.boot());
         let after = query.after.filter(|cursor| cursor.0[0] == boot);

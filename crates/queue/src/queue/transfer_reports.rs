@@ -1,9 +1,9 @@
 //! Stores workers' file transfer reports for running attempts. The master does not time out an attempt while reports
 //! keep arriving, because the worker itself detects stalls and enforces the command's time limit.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
 use mutirao_wire::traffic::TransferProgress;
@@ -18,7 +18,7 @@ use super::state_machine::Queue;
 const REPORT_TTL: Duration = Duration::from_secs(10);
 
 /// The latest transfer report for each job, with its attempt number and expiry time.
-pub(super) type TransferReports = SortedMap<JobNumber, (u32, Time, TransferProgress)>;
+pub(super) type TransferReports = BTreeMap<JobNumber, (u32, Time, TransferProgress)>;
 
 impl Queue {
     /// Records a worker's transfer report. It is ignored unless the attempt is running.

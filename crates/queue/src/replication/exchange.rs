@@ -4,9 +4,9 @@
 //! A *partner* is another master that shares jobs with this one. A job's *primary* is the master that sends its
 //! replica, and its *backup* is the master that stores the replica. A *parked* job is not scheduled here.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Effect, JobNumber, LogLevel};
 use mutirao_wire::files::is_optional;
@@ -60,7 +60,7 @@ impl Replicator {
         }
         let unsent: Vec<JobNumber> =
             partner.unsent.iter().copied().take(if had_changes { COPY_MAX_JOBS } else { 0 }).collect();
-        let mut started = SortedSet::new();
+        let mut started = BTreeSet::new();
         // A file transfer goes to an address without checking which master is there. So send files only once an answer
         // has confirmed that this partner is at the address.
         let is_confirmed = partner.remote_session.is_some() && partner.failing.is_none();
@@ -96,7 +96,7 @@ impl Replicator {
                         let jobs = [number].into();
                         partner
                             .pushes
-                            .insert(set.clone(), PendingPush { to: to.clone(), jobs, needs_repush: SortedSet::new() });
+                            .insert(set.clone(), PendingPush { to: to.clone(), jobs, needs_repush: BTreeSet::new() });
                         self.out.notice(ReplicationNotice::PushFiles { to, set: set.clone() });
                         started.insert(set.clone())
                     }
@@ -164,7 +164,7 @@ impl Replicator {
         };
         let missing = answer.as_ref().is_some_and(|answer| answer.missing);
         let is_stored = answer.is_some() && refusal.is_none() && !missing;
-        let indirect: SortedSet<JobNumber> =
+        let indirect: BTreeSet<JobNumber> =
             answer.iter().flat_map(|answer| &answer.indirect).filter_map(|job| queue.number(job)).collect();
         for number in &in_flight.jobs {
             partner.advance(*number, SyncStage::InFlight, if is_stored { SyncStage::Synced } else { SyncStage::Dirty });

@@ -27,10 +27,10 @@ mod exchange;
 mod majority;
 mod partner;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use exchange::IncomingRequest;
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{Config, JobNumber, LogLevel, Outbox, StateMachine};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Address, BEING_COPIED, CopyRequest, JobId, ServerId, SetName};
@@ -100,9 +100,9 @@ pub struct Replicator {
     timeout: Duration,
     /// The sequence counter for requests and sessions. It keeps increasing across restarts.
     seq: u64,
-    jobs: SortedMap<JobNumber, ReplicatedJob>,
-    partners: SortedMap<ServerId, ReplicationPartner>,
-    incoming: SortedMap<ServerId, IncomingRequest>,
+    jobs: BTreeMap<JobNumber, ReplicatedJob>,
+    partners: BTreeMap<ServerId, ReplicationPartner>,
+    incoming: BTreeMap<ServerId, IncomingRequest>,
     /// The masters that are eligible as backups, in order of preference.
     candidates: Vec<(ServerId, Address)>,
     /// The time at which restored jobs stop waiting for their backups.
@@ -111,8 +111,8 @@ pub struct Replicator {
     next_backup_search: Option<Time>,
     majority: majority::MajorityContact,
     /// The jobs that are waiting for an attempt on an unresponsive master, with their deadlines.
-    grace_deadlines: SortedMap<JobNumber, Time>,
-    unreviewed: SortedSet<JobNumber>,
+    grace_deadlines: BTreeMap<JobNumber, Time>,
+    unreviewed: BTreeSet<JobNumber>,
     /// The time of the last step or tick.
     now: Time,
     out: Outbox<ReplicationNotice>,
@@ -127,15 +127,15 @@ impl Replicator {
             interval: config.interval,
             timeout: config.timeout,
             seq: u64::from(queue.boot()) << 32,
-            jobs: SortedMap::new(),
-            partners: SortedMap::new(),
-            incoming: SortedMap::new(),
+            jobs: BTreeMap::new(),
+            partners: BTreeMap::new(),
+            incoming: BTreeMap::new(),
             candidates: Vec::new(),
             startup_deadline: None,
             next_backup_search: None,
-            grace_deadlines: SortedMap::new(),
+            grace_deadlines: BTreeMap::new(),
             majority: majority::MajorityContact::default(),
-            unreviewed: SortedSet::new(),
+            unreviewed: BTreeSet::new(),
             now,
             out: Outbox::default(),
         };

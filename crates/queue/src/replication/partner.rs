@@ -6,9 +6,9 @@
 //!                 └─> Pushing ─ files ─> Pushed ───┘ └──── failure ──> Dirty
 //! ```
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, JobId, ServiceName};
@@ -40,9 +40,9 @@ pub(super) struct SharedJob {
 #[derive(Debug)]
 pub(super) struct PendingPush {
     pub(super) to: Address,
-    pub(super) jobs: SortedSet<JobNumber>,
+    pub(super) jobs: BTreeSet<JobNumber>,
     /// Jobs whose files may have changed since this transfer started, and must be pushed again.
-    pub(super) needs_repush: SortedSet<JobNumber>,
+    pub(super) needs_repush: BTreeSet<JobNumber>,
 }
 
 /// A `COPY` request that is awaiting its answer. At most one is in flight per partner.
@@ -67,11 +67,11 @@ pub(super) struct ReplicationPartner {
     pub(super) is_unreachable: bool,
     /// The reason why the partner refuses replicas, and when to try again.
     pub(super) refusal: Option<(String, Time)>,
-    pub(super) jobs: SortedMap<JobNumber, SharedJob>,
+    pub(super) jobs: BTreeMap<JobNumber, SharedJob>,
     /// The jobs that are Dirty or Pushed.
-    pub(super) unsent: SortedSet<JobNumber>,
-    pub(super) forget: SortedSet<JobId>,
-    pub(super) pushes: SortedMap<ServiceName, PendingPush>,
+    pub(super) unsent: BTreeSet<JobNumber>,
+    pub(super) forget: BTreeSet<JobId>,
+    pub(super) pushes: BTreeMap<ServiceName, PendingPush>,
     pub(super) in_flight: Option<PendingCopyRequest>,
 }
 
@@ -87,10 +87,10 @@ impl ReplicationPartner {
             failing: None,
             is_unreachable: false,
             refusal: None,
-            jobs: SortedMap::new(),
-            unsent: SortedSet::new(),
-            forget: SortedSet::new(),
-            pushes: SortedMap::new(),
+            jobs: BTreeMap::new(),
+            unsent: BTreeSet::new(),
+            forget: BTreeSet::new(),
+            pushes: BTreeMap::new(),
             in_flight: None,
         }
     }

@@ -8,12 +8,12 @@
 //! Names are translated here, so that the rules also hold for HTTP and third-party clients. The first person keeps the
 //! plain name, so nothing changes for a name that only one person uses.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_auth::Rights;
 use mutirao_conventions::batch_names::{BatchNameResolver, SEPARATOR, full_name, full_name_required, named_owner};
 use mutirao_core::CoreView;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::batch::{BatchChange, Gaps, marked_batch};
 use mutirao_wire::batch_names::BatchAlias;
 use mutirao_wire::shared::Publish;
@@ -34,7 +34,7 @@ pub(crate) struct LabBatchNames {
     /// The owner of each batch whose submission has just begun, and when that entry expires. It covers two gaps in
     /// which the core does not know the owner: until the record that the batch is open reaches the disk, and while
     /// `--update` replaces the batch's only job.
-    reserved: SortedMap<BatchName, (String, Time)>,
+    reserved: BTreeMap<BatchName, (String, Time)>,
 }
 
 impl LabBatchNames {

@@ -1,12 +1,12 @@
 //! Presents renewed credentials on outbound connections, and tracks when the credentials of inbound callers expire:
 //! those of workers, masters, neighbours and proxies.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_auth::Rights;
 use mutirao_conventions::expiry::{ExpiryUrgency, urgency};
 use mutirao_os::wall_clock;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_transport::expiry::ExpiryWarnings;
 use mutirao_transport::{Certificates, TokenFile};
@@ -57,7 +57,7 @@ pub(super) struct PresentedCredentials {
 /// The credentials of callers, by holder and kind.
 #[derive(Default)]
 pub(super) struct CallerCredentials {
-    known: SortedMap<(String, CredentialKind), TrackedCredential>,
+    known: BTreeMap<(String, CredentialKind), TrackedCredential>,
     /// Whether any caller has ever identified itself.
     any_identified: bool,
     check_at: Option<Time>,

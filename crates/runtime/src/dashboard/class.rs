@@ -4,6 +4,7 @@
 //! Each connection has its own thread, which never holds the lock during socket I/O. At the connection limit, the
 //! oldest connection of the address with the most connections is closed, so new reports are always accepted.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, TcpListener, TcpStream};
@@ -18,7 +19,6 @@ use mutirao_dashboard::class::{ClassMonitor, counters};
 use mutirao_http::AllowedSites;
 use mutirao_http::class::{SupervisorBackend, SupervisorExchange};
 use mutirao_os::wall_clock;
-use mutirao_sorted::SortedMap;
 use mutirao_transport::Certificates;
 use mutirao_wire::time::Time;
 use mutirao_wire::{HEAD_DEADLINE, InvalidInput, JsonStream, LINE_DEADLINE, SniffedProtocol, detect_protocol};
@@ -105,7 +105,7 @@ impl ClassBoard {
 }
 
 fn accept(listener: &TcpListener, server: &Arc<ClassServer>) {
-    let mut open: SortedMap<IpAddr, Vec<Weak<TcpStream>>> = SortedMap::new();
+    let mut open: BTreeMap<IpAddr, Vec<Weak<TcpStream>>> = BTreeMap::new();
     loop {
         let accepted = listener.accept().and_then(|(socket, from)| {
             let socket = Arc::new(socket);

@@ -8,13 +8,13 @@
 
 pub mod class;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_auth::{Rights, is_command_service};
 use mutirao_dashboard::{ClusterCollector, KnownMaster, StateFeed};
 use mutirao_http::{Response, refuse_dashboard};
 use mutirao_os::wall_clock;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, NodeEntry, Role, ServerId};
@@ -64,7 +64,7 @@ pub(crate) struct Dashboard {
     /// Whether the latest state has anything about commands, which viewers of other accounts must not see.
     shows_commands: bool,
     to_skip: usize,
-    viewers: SortedMap<LinkId, Viewer>,
+    viewers: BTreeMap<LinkId, Viewer>,
     /// The `GET /lab` requests that are answered when the state is next published.
     presence_requests: Vec<LinkId>,
     last_viewed: Time,

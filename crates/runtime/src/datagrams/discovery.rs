@@ -4,13 +4,13 @@
 //! each sender, and excess requests get no answer. This prevents attackers from flooding others through this node. A
 //! node that serves only its own machine ignores datagrams from others.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
 
 use mio::net::UdpSocket;
 use mio::{Interest, Registry};
-use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Datagram, Undecodable, decode_datagram, encode_datagram};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
@@ -233,7 +233,7 @@ impl DiscoverySocket {
 #[derive(Debug, Default)]
 pub(crate) struct SourceRateLimiter {
     since: Time,
-    counts: SortedMap<IpAddr, u32>,
+    counts: BTreeMap<IpAddr, u32>,
 }
 
 impl SourceRateLimiter {

@@ -1,6 +1,7 @@
 //! The event loop's timer queue.
 
-use mutirao_sorted::SortedSet;
+use std::collections::BTreeSet;
+
 use mutirao_wire::time::Time;
 
 /// The owner of a timer.
@@ -30,7 +31,7 @@ pub(crate) enum TimerOwner {
 /// outlives its owner or fires for a reused slot.
 #[derive(Debug, Default)]
 pub(crate) struct Timers {
-    armed: SortedSet<(Time, TimerOwner)>,
+    armed: BTreeSet<(Time, TimerOwner)>,
 }
 
 impl Timers {

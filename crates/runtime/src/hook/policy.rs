@@ -8,9 +8,9 @@
 //! - A subject that keeps having problems waits longer each time.
 //! - Each kind of event waits longer when it is frequent. One delivery then has all the subjects that are waiting.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_store::hook::{StoredSubject, Topic};
 use mutirao_wire::gpus::Gpu;
 use mutirao_wire::gpus::is_unmeasured;
@@ -136,10 +136,10 @@ impl BatchTally {
 
 pub(super) struct HookPolicy {
     started_at: Time,
-    subjects: SortedMap<SubjectKey, Subject>,
+    subjects: BTreeMap<SubjectKey, Subject>,
     /// The batches of the last observation. `None` before the first, whose finished batches are old news.
-    tallies: Option<SortedMap<String, BatchTally>>,
-    kinds: SortedMap<&'static str, KindState>,
+    tallies: Option<BTreeMap<String, BatchTally>>,
+    kinds: BTreeMap<&'static str, KindState>,
     /// The reports that the running command has got.
     delivering: Vec<(SubjectKey, Report)>,
 }
@@ -150,7 +150,7 @@ impl HookPolicy {
             ((topic, id), Subject { name, has_problem, ..Subject::default() })
         };
         let subjects = stored.into_iter().map(restore).collect();
-        HookPolicy { started_at: now, subjects, tallies: None, kinds: SortedMap::new(), delivering: Vec::new() }
+        HookPolicy { started_at: now, subjects, tallies: None, kinds: BTreeMap::new(), delivering: Vec::new() }
     }
 
     pub(super) fn to_store(&self) -> Vec<StoredSubject> {
@@ -182,7 +182,7 @@ impl HookPolicy {
         }
         self.observe_gpus(seen.gpus, now);
         self.observe_batches(&seen.batches, now);
-        let excused = SortedSet::from_iter(seen.excused);
+        let excused = BTreeSet::from_iter(seen.excused);
         let is_full = self.subjects.len() > MAX_SUBJECTS;
         self.subjects.retain(|(topic, id), subject| match topic {
             Topic::Batch => true,
@@ -215,7 +215,7 @@ impl HookPolicy {
     }
 
     fn observe_machines(&mut self, present: Vec<Machine>, left: &[String], now: Time) {
-        let present_ids = SortedSet::from_iter(present.iter().map(|machine| machine.id.clone()));
+        let present_ids = BTreeSet::from_iter(present.iter().map(|machine| machine.id.clone()));
         for Machine { topic, id, name } in present {
             let Some(name) = name else { continue };
             let key = (topic, id);
@@ -250,13 +250,13 @@ impl HookPolicy {
 
     /// A batch is a subject from the time that it is seen to have work until its end is reported.
     fn observe_batches(&mut self, batches: &[BatchView], now: Time) {
-        let mut tallies = SortedMap::new();
+        let mut tallies = BTreeMap::new();
         for batch in batches {
             let BatchView { name, counts, gaps, .. } = batch;
             let tally = BatchTally::of(batch);
             let is_finished =
                 counts.delayed + counts.queued + counts.running == 0 && tally.ended > 0 && !gaps.is_growing();
-            let is_news = |earlier: &SortedMap<String, BatchTally>| {
+            let is_news = |earlier: &BTreeMap<String, BatchTally>| {
                 earlier.get(name.as_str()).is_none_or(|before| tally.has_advanced(*before))
             };
             let key = (Topic::Batch, name.to_string());
@@ -285,7 +285,7 @@ impl HookPolicy {
         }
         let joining = pending().filter(|(_, (due, report))| report.kind == kind && *due <= now + JOIN_WINDOW);
         self.delivering = joining.map(|(key, (_, report))| (key.clone(), report.clone())).collect();
-        self.delivering.order_by_key(|(_, report)| !report.is_problem);
+        self.delivering.sort_by_key(|(_, report)| !report.is_problem);
         Some((kind, self.delivering.iter().map(|(_, report)| report.json.clone()).collect()))
     }
 

@@ -1,12 +1,12 @@
 //! Measures activity that affects the machine's owner: the CPU time of guests and other programs, and the battery
 //! state. These functions may block, so do not call them on the event loop.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::usage::ResourceUsage;
 use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System};
 
@@ -95,7 +95,7 @@ impl ExternalLoadMeter {
         Some(all - own.saturating_sub(own_before).div_duration_f32(now - then))
     }
 
-    fn processes(system: &mut System) -> SortedMap<u32, ProcessCpu> {
+    fn processes(system: &mut System) -> BTreeMap<u32, ProcessCpu> {
         if cfg!(target_os = "linux") {
             let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
             let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -112,7 +112,7 @@ impl ExternalLoadMeter {
 }
 
 /// The CPU time of the process `own`, of other nodes, and of all their descendants.
-fn node_cpu_time(all: &SortedMap<u32, ProcessCpu>, own: u32) -> Duration {
+fn node_cpu_time(all: &BTreeMap<u32, ProcessCpu>, own: u32) -> Duration {
     let belongs_to_node = |id: u32| {
         let mut ancestors = std::iter::successors(Some(id), |id| Some(all.get(id)?.parent)).take(MAX_DEPTH);
         ancestors.any(|id| id == own || all.get(&id).is_some_and(|it| it.name.trim_end_matches(".exe") == "mutirao"))

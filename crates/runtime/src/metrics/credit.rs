@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::credit::CreditTotals;
 
 use super::page::MetricValue::{Gauge, TotalSeconds};
@@ -13,7 +12,7 @@ use super::page::MetricsPage;
 const MAX_PEERS: usize = 100;
 
 pub(super) fn add_to(page: &mut MetricsPage, mut account: Vec<CreditTotals>) {
-    account.order_by_key(|credit| Reverse(credit.exchanged()));
+    account.sort_by_key(|credit| Reverse(credit.exchanged()));
     account.truncate(MAX_PEERS);
     let times = page.metric("loan_slot_seconds", "Slot time lent to and borrowed from a peer, across restarts. A crash lowers it slightly, so query it with delta.");
     for credit in &account {

@@ -1,9 +1,9 @@
 //! The connection table, indexed by slot and by link id.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use mio::net::TcpStream;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_transport::stream::TransportStream;
@@ -22,7 +22,7 @@ const SLOT_BITS: u32 = 20;
 pub(crate) struct Connections {
     slots: Slab<SocketConnection>,
     /// The slots of connections that this node opened, whose link ids the core chose.
-    outbound: SortedMap<LinkId, usize>,
+    outbound: BTreeMap<LinkId, usize>,
     serial: u64,
 }
 

@@ -1,13 +1,12 @@
 //! Opens connections: looks up names, tries each address in turn, and gives up at a deadline.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use mio::net::TcpStream;
 use mio::{Interest, Registry};
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Host};
@@ -55,7 +54,7 @@ pub(crate) struct Dialer {
     resolver: Resolver,
     /// Host names with a DNS lookup in progress. All attempts for a name share one lookup, even those that start later,
     /// so lookups cannot pile up behind a slow name server.
-    pending_lookups: SortedSet<String>,
+    pending_lookups: BTreeSet<String>,
 }
 
 struct ConnectAttempt {
@@ -80,7 +79,7 @@ struct ConnectAttempt {
 
 impl Dialer {
     pub(crate) fn new(resolver: Resolver) -> Dialer {
-        Dialer { attempts: Slab::new(), resolver, pending_lookups: SortedSet::new() }
+        Dialer { attempts: Slab::new(), resolver, pending_lookups: BTreeSet::new() }
     }
 
     /// Starts a connection attempt. Returns the result if it is known immediately; otherwise a later call returns it.

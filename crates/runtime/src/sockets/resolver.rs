@@ -67,7 +67,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use mio::{Events, Poll, Token};
-    use mutirao_sorted::SortedMap;
+    use std::collections::BTreeMap;
 
     use super::*;
     use crate::event_loop::mailbox::LoopMailbox;
@@ -80,7 +80,7 @@ mod tests {
         resolver.resolve("localhost", 0).unwrap();
         // RFC 6761: names under `invalid` never exist.
         resolver.resolve("nobody.invalid", 1).unwrap();
-        let mut answers = SortedMap::new();
+        let mut answers = BTreeMap::new();
         let mut events = Events::with_capacity(1);
         let give_up = Instant::now() + Duration::from_secs(60);
         while answers.len() < 2 {

@@ -1,11 +1,11 @@
 //! Serves `GET /cluster/nodes` by polling all masters for their workers. Each client gets a response within
 //! [`ANSWER_TIMEOUT`].
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_http::{NodeListing, NodeView};
 use mutirao_os::wall_clock;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::Body;
 use mutirao_wire::time::Time;
@@ -22,7 +22,7 @@ const MAX_PEER_POLLS: usize = 64;
 #[derive(Default)]
 pub(crate) struct PeerPolls {
     /// The pending polls by number, each with its client and deadline. The first entry expires first.
-    open: SortedMap<u64, (LinkId, Time, Box<NodeListing>)>,
+    open: BTreeMap<u64, (LinkId, Time, Box<NodeListing>)>,
     count: u64,
 }
 

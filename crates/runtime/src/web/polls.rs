@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use mutirao_core::Input;
 use mutirao_http::{PollResult, Response, ServerRegistration};
-use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::LinkId;
 use mutirao_transport::blocking::{BlockingStream, http};
 use mutirao_wire::gossip::WebServer;
@@ -104,7 +103,7 @@ fn choose_address(address: &Address, from: Option<IpAddr>, mut found: Vec<Socket
     let is_local = |ip: IpAddr| UdpSocket::bind((ip, 0)).is_ok();
     let matches_caller = |ip: IpAddr| from.is_none_or(|from| from == ip || (from.is_loopback() && is_local(ip)));
     // Prefer IPv4, because many servers do not listen on IPv6.
-    found.order_by_key(SocketAddr::is_ipv6);
+    found.sort_by_key(SocketAddr::is_ipv6);
     found.iter().copied().find(|socket| matches_caller(socket.ip().to_canonical())).ok_or_else(|| {
         let why = if found.is_empty() { "cannot be looked up" } else { "is not the machine that sent this request" };
         let detail = format!("{} {why}; a server may register only itself, unless it has an admin token", address.host);

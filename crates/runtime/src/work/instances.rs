@@ -1,5 +1,6 @@
 //! Starts, health-checks and stops the processes of app instances on behalf of the core.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
@@ -9,7 +10,6 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, bounded};
 use mutirao_core::{CoreView, Input};
 use mutirao_group::apps::GRACE;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::processes::{KillDeadlines, ProcessCommand, ProcessEvent, ProcessLaunch};
 use mutirao_transport::blocking::{BlockingStream, http, is_timeout};
 use mutirao_wire::cause::Cause;
@@ -49,8 +49,8 @@ pub type Launcher = fn(&ProcessLaunch, u16, Option<&Path>, ProcessEventFn) -> io
 #[derive(Default)]
 pub(crate) struct InstanceProcesses {
     launcher: Option<Launcher>,
-    running: SortedMap<u64, RunningInstance>,
-    waiting: SortedMap<u64, WaitingInstance>,
+    running: BTreeMap<u64, RunningInstance>,
+    waiting: BTreeMap<u64, WaitingInstance>,
 }
 
 struct RunningInstance {

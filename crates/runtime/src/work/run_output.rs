@@ -5,10 +5,10 @@
 //! readers (see `service::active_run`). A run's completion is queued behind its output, while all other inputs bypass
 //! the queue.
 
-use std::collections::VecDeque;
+
+use std::collections::{VecDeque, BTreeMap};
 
 use mutirao_core::Input;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::RunId;
 
 use crate::limits::OUTPUT_CHUNKS_PER_TURN;
@@ -18,7 +18,7 @@ use crate::limits::OUTPUT_CHUNKS_PER_TURN;
 pub(crate) struct RunOutput {
     waiting: VecDeque<Input>,
     /// The number of queued inputs of each run.
-    runs: SortedMap<RunId, usize>,
+    runs: BTreeMap<RunId, usize>,
     /// The number of output chunks that may still be forwarded in this loop iteration.
     budget: usize,
 }

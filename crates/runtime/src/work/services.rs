@@ -1,8 +1,9 @@
 //! Connects the service executor to the event loop: forwards its reports and outgoing calls, and returns the responses.
 
+use std::collections::BTreeMap;
+
 use mutirao_core::{Input, SERVICES_LINK, ServiceCall};
 use mutirao_service::{CallCallback, Failure, Report};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Outcome, RunId};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::inner_call::CallWithdrawal;
@@ -51,7 +52,7 @@ impl Report for MailboxSender {
 /// Outgoing calls from services that the core has not answered yet. The executor limits their number.
 #[derive(Default)]
 pub(crate) struct OpenCalls {
-    open: SortedMap<RequestId, (RunId, CallCallback)>,
+    open: BTreeMap<RequestId, (RunId, CallCallback)>,
     last_id: u64,
 }
 

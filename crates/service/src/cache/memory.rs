@@ -1,9 +1,9 @@
 //! A size-limited in-memory cache with LRU eviction.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::Json;
 
 use super::{CacheFilter, CacheKey};
@@ -16,9 +16,9 @@ const OVERHEAD: usize = 512;
 
 #[derive(Debug, Default)]
 pub(super) struct MemoryCache {
-    entries: SortedMap<Arc<CacheKey>, MemoryCacheEntry>,
+    entries: BTreeMap<Arc<CacheKey>, MemoryCacheEntry>,
     /// The keys by [`MemoryCacheEntry::last_used`].
-    lru: SortedMap<u64, Arc<CacheKey>>,
+    lru: BTreeMap<u64, Arc<CacheKey>>,
     lookups: u64,
     bytes: usize,
 }

@@ -8,6 +8,7 @@ mod memory;
 mod redis;
 mod redis_connection;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,7 +17,6 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use memory::MemoryCache;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Run;
 use mutirao_wire::{Json, MAX_QUOTE, ServiceName, quote};
 use ring::digest::{SHA256, digest};
@@ -67,7 +67,7 @@ impl CacheFilter {
     /// Reads the PARAMS of `system.invalidate`. The error says what was expected.
     pub(super) fn read(params: &Json) -> Result<CacheFilter, String> {
         let expected = "expected an object with any of `service`, `method` and `params`";
-        let members: Option<SortedMap<String, Option<&RawValue>>> =
+        let members: Option<BTreeMap<String, Option<&RawValue>>> =
             serde_json::from_str(params.as_str()).map_err(|_| format!("PARAMS is not an object; {expected}"))?;
         let mut filter = CacheFilter::default();
         for (key, value) in members.unwrap_or_default() {
@@ -198,7 +198,7 @@ fn fingerprint(json: &str) -> String {
 fn normalised(json: &str, levels: u8) -> String {
     let inner = |value: &RawValue| normalised(value.get(), levels - 1);
     let text = match json.as_bytes().first() {
-        Some(b'{') if levels > 0 => serde_json::from_str(json).ok().map(|members: SortedMap<String, &RawValue>| {
+        Some(b'{') if levels > 0 => serde_json::from_str(json).ok().map(|members: BTreeMap<String, &RawValue>| {
             let members = members.iter().map(|(key, value)| format!("{}:{}", Json::string(key), inner(value)));
             format!("{{{}}}", members.collect::<Vec<_>>().join(","))
         }),

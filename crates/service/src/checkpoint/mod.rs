@@ -19,7 +19,6 @@ use std::time::{Duration, Instant};
 use mutirao_os::FileStamp;
 use mutirao_process::sandbox::SandboxSpec;
 use mutirao_process::tree::{ProcessTree, TreeExit, spawn_small_thread};
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::checkpoint::UnsavedOutput;
 
 pub use self::validity::CheckpointValidity;
@@ -361,7 +360,7 @@ fn snapshot_of(dir: &Path, names: &[PathBuf]) -> io::Result<CheckpointSnapshot> 
         })?;
         entries.push(top);
     }
-    entries.order_by(|one, other| one.name.cmp(&other.name));
+    entries.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(CheckpointSnapshot(entries))
 }
 

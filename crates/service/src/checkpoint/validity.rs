@@ -4,7 +4,6 @@
 use std::fs;
 use std::path::PathBuf;
 
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::Stream;
 use mutirao_wire::checkpoint::UnsavedOutput;
 
@@ -67,7 +66,7 @@ impl Checkpoint {
                 files.push(entry);
             }
         }
-        files.order_by_key(|entry| (entry.name.components().count(), entry.name.clone()));
+        files.sort_by_key(|entry| (entry.name.components().count(), entry.name.clone()));
         files
     }
 

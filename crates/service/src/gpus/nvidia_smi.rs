@@ -11,7 +11,6 @@ use std::{fmt, io, thread};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use mutirao_process::tree::{self, ProcessTree, TreeOptions};
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::{Stream, quote};
 
 use super::usage::OwnProcesses;
@@ -283,10 +282,10 @@ fn parse_cards(output: &QueryOutput) -> Result<MachineReading, GpuToolError> {
         };
     }
     // The tool normally numbers the cards in bus order, but does not promise to.
-    reading.cards.order_by_key(|card| card.index);
+    reading.cards.sort_by_key(|card| card.index);
     if reading.cards.iter().all(|card| card.bus.contains(':')) {
         let indices = Vec::from_iter(reading.cards.iter().map(|card| card.index));
-        reading.cards.order_by(|one, other| one.bus.cmp(&other.bus));
+        reading.cards.sort_by(|one, other| one.bus.cmp(&other.bus));
         reading.cards.iter_mut().zip(indices).for_each(|(card, index)| card.index = index);
     }
     Ok(reading)

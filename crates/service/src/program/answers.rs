@@ -5,7 +5,8 @@
 //! line. Text that looks like an answer but is invalid becomes [`ParsedOutput::Unreadable`], so that its request fails
 //! immediately with a quote. Everything else, such as debug output, is not an answer.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_state_machine::Outcome;
 use mutirao_wire::Json;
 use serde_json::value::RawValue;
@@ -107,7 +108,7 @@ impl AnswerParser {
 }
 
 /// Parses the object at the start of a text. Returns its fields and its length in bytes.
-fn leading_object(text: &str) -> Option<(SortedMap<String, &RawValue>, usize)> {
+fn leading_object(text: &str) -> Option<(BTreeMap<String, &RawValue>, usize)> {
     let mut objects = serde_json::Deserializer::from_str(text).into_iter();
     let object = objects.next()?.ok()?;
     Some((object, objects.byte_offset()))
@@ -136,7 +137,7 @@ fn parse_text(text: &str, parsed: &mut Vec<ParsedOutput>) {
     }
 }
 
-fn classify_object(fields: &SortedMap<String, &RawValue>, text: &str) -> ParsedOutput {
+fn classify_object(fields: &BTreeMap<String, &RawValue>, text: &str) -> ParsedOutput {
     let keys: Vec<&str> = fields.keys().map(String::as_str).collect();
     if calls::is_call(&keys)
         && let Some(request) = as_call(text, || calls::read(text))

@@ -4,13 +4,13 @@
 //! because projects have their own, and users move manifests into a subdirectory to disable them. Files that belong to
 //! no service are reported once.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use mutirao_os::FileStamp;
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{ServiceName, text};
 
 use super::manifest::ProgramManifest;
@@ -25,11 +25,11 @@ const MAX_NAMED: usize = 10;
 #[derive(Debug, Default)]
 pub(super) struct ManifestDirectory {
     path: PathBuf,
-    seen: SortedMap<PathBuf, WatchedManifest>,
+    seen: BTreeMap<PathBuf, WatchedManifest>,
     /// Files whose names almost end in `.toml`. Each causes one warning.
-    misnamed: SortedSet<PathBuf>,
+    misnamed: BTreeSet<PathBuf>,
     /// Other files and folders that belong to no service. Each is reported once.
-    unused: SortedSet<PathBuf>,
+    unused: BTreeSet<PathBuf>,
     /// Whether the last check failed to read the directory.
     is_unreadable: bool,
 }
@@ -48,7 +48,7 @@ struct ValidManifest {
     manifest: ProgramManifest,
     /// Sizes and modification times of the program's files. Other metadata is ignored, because a new hard link or
     /// changed permissions must not restart the service.
-    files: SortedMap<PathBuf, (u64, SystemTime)>,
+    files: BTreeMap<PathBuf, (u64, SystemTime)>,
 }
 
 /// The result of scanning the manifest directory.
@@ -69,9 +69,9 @@ impl ManifestDirectory {
 
     /// Checks the directory. If it cannot be read, the state does not change.
     pub(super) fn scan(&mut self) -> io::Result<ManifestChanges> {
-        let mut files = SortedSet::new();
-        let mut misnamed = SortedSet::new();
-        let mut others = SortedSet::new();
+        let mut files = BTreeSet::new();
+        let mut misnamed = BTreeSet::new();
+        let mut others = BTreeSet::new();
         for path in entries(&self.path)? {
             if path.is_dir() {
                 let manifests = manifests_in(&path);
@@ -99,7 +99,7 @@ impl ManifestDirectory {
         }
         self.misnamed = misnamed;
         self.seen.retain(|path, _| files.contains(path));
-        let mut names: SortedMap<ServiceName, PathBuf> = SortedMap::new();
+        let mut names: BTreeMap<ServiceName, PathBuf> = BTreeMap::new();
         for path in files {
             let is_new = self.check_manifest(&path, &mut changes.warnings);
             let Some(valid) = self.seen.get(&path).and_then(|seen| seen.valid.as_ref()) else { continue };
@@ -118,7 +118,7 @@ impl ManifestDirectory {
     }
 
     /// Reports the paths in `unused` that no manifest refers to, unless they were reported before.
-    fn report_unused(&mut self, mut unused: SortedSet<PathBuf>, changes: &mut ManifestChanges) {
+    fn report_unused(&mut self, mut unused: BTreeSet<PathBuf>, changes: &mut ManifestChanges) {
         let valid = self.seen.values().filter_map(|seen| seen.valid.as_ref());
         let used = valid.flat_map(|valid| valid.files.keys().chain([&valid.manifest.dir]));
         let used: Vec<PathBuf> = used.flat_map(std::path::absolute).collect();

@@ -1,5 +1,6 @@
 //! Manifests: TOML files that describe a program and its service.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -8,7 +9,6 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::text::typographic_quote;
 use mutirao_wire::time::{parse_duration, split_unit};
@@ -72,9 +72,9 @@ pub(super) struct ProgramManifest {
     /// Working directory.
     pub(super) dir: PathBuf,
     /// The cache TTL of each method.
-    pub(super) cache: SortedMap<ServiceName, Duration>,
+    pub(super) cache: BTreeMap<ServiceName, Duration>,
     /// Additional environment variables.
-    pub(super) env: SortedMap<String, String>,
+    pub(super) env: BTreeMap<String, String>,
 }
 
 impl ProgramManifest {
@@ -234,7 +234,7 @@ fn names(value: &Value) -> Option<Vec<ServiceName>> {
     value.as_array()?.iter().map(|value| ServiceName::new(value.as_str()?)).collect()
 }
 
-fn variables(value: &Value) -> Option<SortedMap<String, String>> {
+fn variables(value: &Value) -> Option<BTreeMap<String, String>> {
     let is_name = |name: &str| !name.is_empty() && !name.contains(['=', '\0']);
     let pair = |(name, value): (&String, &Value)| {
         let value = value.as_str().filter(|value| is_name(name) && !value.contains('\0'))?;

@@ -27,6 +27,7 @@ mod process;
 mod python;
 mod runner;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -38,7 +39,6 @@ use crossbeam_channel::{RecvTimeoutError, Sender, bounded, unbounded};
 use directory::{ManifestChanges, ManifestDirectory};
 use manifest::ProgramManifest;
 pub use manifest::manifest_help;
-use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::{MAX_SERVICES, ServiceName, ServiceOffer};
 pub use python::PYTHON_MODULE;
 use runner::{ProgramRunner, RunnerCommand};
@@ -66,7 +66,7 @@ struct SharedPrograms {
 
 #[derive(Default)]
 struct ProgramTable {
-    active: SortedMap<ServiceName, StartedProgram>,
+    active: BTreeMap<ServiceName, StartedProgram>,
     /// Programs whose manifest was removed, until they have exited.
     retired: Vec<StartedProgram>,
 }
@@ -85,7 +85,7 @@ pub(super) struct ProgramHandle {
     /// Time limit for one request.
     pub(super) timeout: Option<Duration>,
     /// The cache TTL of each method.
-    pub(super) cache: SortedMap<ServiceName, Duration>,
+    pub(super) cache: BTreeMap<ServiceName, Duration>,
     /// A hash of the program, for cache keys. See [`ProgramManifest::version`].
     pub(super) version: String,
     commands: Sender<RunnerCommand>,
@@ -194,7 +194,7 @@ impl SharedPrograms {
         if let Some(note) = &changes.note {
             log::info!("{note}");
         }
-        let mut wanted = SortedSet::new();
+        let mut wanted = BTreeSet::new();
         for (manifest, is_new) in changes.manifests {
             let name = manifest.offer.name.clone();
             let problem = if self.rust_services().iter().any(|(offer, is_fallback)| offer.name == name && !is_fallback)
@@ -284,7 +284,7 @@ impl SharedPrograms {
                 .filter(|it| !active.contains_key(&it.name));
             own.chain(active.values().filter_map(offered)).collect()
         };
-        offers.order();
+        offers.sort();
         if reported.as_ref() != Some(&offers) {
             self.runs.report.offers(offers.clone());
             *reported = Some(offers);

@@ -13,7 +13,7 @@
 //! While a program is waiting for a call of its own, calls from other services may exceed its `concurrency`. Otherwise,
 //! services that call each other would deadlock.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -21,7 +21,6 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, never, select, unbounded};
 use mutirao_process::start_error::{cause, explain_start_error};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Outcome, RunId};
 use mutirao_wire::Stream;
 use mutirao_wire::cause::Cause;
@@ -143,7 +142,7 @@ pub(super) struct ProgramRunner {
     /// The shared program table, which is notified when `is_up` changes.
     shared: Weak<SharedPrograms>,
     waiting: VecDeque<Arc<ActiveRun>>,
-    in_flight: SortedMap<u64, ProgramRequest>,
+    in_flight: BTreeMap<u64, ProgramRequest>,
     last_id: u64,
     /// The channel on which answers to the program's calls reach this thread.
     call_answers: (Sender<InnerCallAnswer>, Receiver<InnerCallAnswer>),
@@ -190,7 +189,7 @@ impl ProgramRunner {
             is_up,
             shared: Arc::downgrade(shared),
             waiting: VecDeque::new(),
-            in_flight: SortedMap::new(),
+            in_flight: BTreeMap::new(),
             last_id: 0,
             call_answers: unbounded(),
             answers: AnswerParser::default(),

@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fmt, fs};
 
-use mutirao_sorted::SliceOrder;
 
 use super::{MAX_DIRS, SetupCache, SetupEntry, contents};
 
@@ -29,7 +28,7 @@ impl SetupCache {
     fn list_dirs(&self) -> Vec<((Duration, u64), OsString)> {
         let entries = fs::read_dir(&self.cache_dir).into_iter().flatten().flatten();
         let mut dirs = Vec::from_iter(entries.map(|entry| (contents::age_and_bytes(&entry.path()), entry.file_name())));
-        dirs.order_by_key(|((age, _), _)| *age);
+        dirs.sort_by_key(|((age, _), _)| *age);
         dirs
     }
 

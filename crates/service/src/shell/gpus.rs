@@ -7,7 +7,6 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mutirao_sorted::SliceOrder;
 
 /// The device files that drivers need in addition to each GPU's own.
 const COMMON: [&str; 6] = ["nvidiactl", "nvidia-uvm", "nvidia-uvm-tools", "nvidia-caps", "kfd", "dxg"];
@@ -35,7 +34,7 @@ pub(super) fn find(wanted: Option<&[String]>, dir: &Path, driver: &Path) -> io::
     };
     let described = read_gpu_info(driver);
     present.retain(|(_, file)| File::open(file).is_ok());
-    present.order_by_key(|(minor, _)| (described.iter().position(|(known, _)| known == minor), *minor));
+    present.sort_by_key(|(minor, _)| (described.iter().position(|(known, _)| known == minor), *minor));
     let mut chosen = Vec::new();
     for name in wanted {
         let by_uuid = || match described.iter().find(|(_, uuid)| uuid.starts_with(name)) {
@@ -64,7 +63,7 @@ fn numbered_files(dir: &Path, prefix: &str) -> Vec<(u32, PathBuf)> {
 /// The minor device number and UUID of each GPU, in bus order.
 fn read_gpu_info(driver: &Path) -> Vec<(u32, String)> {
     let mut buses = Vec::from_iter(fs::read_dir(driver).into_iter().flatten().flatten().map(|entry| entry.path()));
-    buses.order();
+    buses.sort();
     let describe = |bus: PathBuf| {
         let text = fs::read_to_string(bus.join("information")).ok()?;
         let field = |name| text.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);

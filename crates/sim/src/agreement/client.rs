@@ -1,10 +1,9 @@
 //! A simulated client that sets and reads settings, holds leases, and sometimes acts as an operator.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::time::Duration;
 
 use mutirao_group::HeldLease;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use serde_json::{Value, json};
 
@@ -46,7 +45,7 @@ struct LeaseHolding {
 pub(crate) struct GroupClient {
     host: HostId,
     request_count: u64,
-    held_leases: SortedMap<String, LeaseHolding>,
+    held_leases: BTreeMap<String, LeaseHolding>,
     /// The number in the holder's name. It changes after each release, because a delayed release request could
     /// otherwise end the client's next lease.
     holder_generation: u64,

@@ -14,12 +14,12 @@
 //! 7. **Fencing tokens increase across groups.** If a group is founded again after a loss of state, its tokens are
 //!    larger than all that clients received before.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use mutirao_core::CoreView;
 use mutirao_group::{GroupView, HeldLease};
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{GroupId, GroupRole, RaftId};
 use serde_json::Value;
@@ -60,13 +60,13 @@ impl LowerBounds {
 struct SettingHistory {
     lower_bounds: LowerBounds,
     /// Maps each value of the setting to the log index at which it was first written.
-    values: SortedMap<u64, u64>,
+    values: BTreeMap<u64, u64>,
 }
 
 /// The observed history of one lease in one group.
 #[derive(Default)]
 struct LeaseHistory {
-    holders: SortedMap<u64, String>,
+    holders: BTreeMap<u64, String>,
     lower_bounds: LowerBounds,
     /// The clients that believe they hold the lease: holder name, fencing token and expiry time.
     active_holders: Vec<(String, u64, Time)>,
@@ -77,10 +77,10 @@ struct LeaseHistory {
 struct GroupHistory {
     /// When the group was first seen.
     since: Time,
-    leaders: SortedMap<u64, RaftId>,
-    ledgers: SortedMap<u64, u64>,
-    registers: SortedMap<String, SettingHistory>,
-    leases: SortedMap<String, LeaseHistory>,
+    leaders: BTreeMap<u64, RaftId>,
+    ledgers: BTreeMap<u64, u64>,
+    registers: BTreeMap<String, SettingHistory>,
+    leases: BTreeMap<String, LeaseHistory>,
 }
 
 /// The last observed state of one master.
@@ -95,13 +95,13 @@ struct ObservedMember {
 /// Collects all observations and checks the invariants.
 #[derive(Default)]
 pub(crate) struct AgreementOracle {
-    groups: SortedMap<GroupId, GroupHistory>,
-    seen: SortedMap<HostId, ObservedMember>,
+    groups: BTreeMap<GroupId, GroupHistory>,
+    seen: BTreeMap<HostId, ObservedMember>,
     /// The fencing tokens that clients received for each lease, across all groups.
-    fences: SortedMap<String, LowerBounds>,
+    fences: BTreeMap<String, LowerBounds>,
     /// The groups whose founding has been persisted, each with the number of the planned group (see `group_of`) that
     /// its founder belongs to. A founding that was interrupted by a crash does not count.
-    founded: SortedSet<(usize, GroupId)>,
+    founded: BTreeSet<(usize, GroupId)>,
     /// The number of successful setting writes and lease grants.
     agreed: u64,
 }
@@ -219,7 +219,7 @@ impl Oracle for AgreementOracle {
     /// entries.
     fn check_periodically(&mut self, world: &WorldView<'_>) -> Result<Vec<String>, String> {
         let mut missing = Vec::new();
-        let mut groups: SortedMap<GroupId, Vec<GroupView>> = SortedMap::new();
+        let mut groups: BTreeMap<GroupId, Vec<GroupView>> = BTreeMap::new();
         let masters =
             world.machines[..world.plan.masters].iter().enumerate().filter(|_| world.plan.agreement.is_some());
         for (host, machine) in masters {

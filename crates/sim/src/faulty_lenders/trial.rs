@@ -1,9 +1,9 @@
 //! One run of a [`BorrowingCase`]. It simulates the client, the commands and the file transfers, in place of `runtime`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_core::{FileEvent, Input};
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::refusals::DISK_IS_FULL;
 use mutirao_state_machine::{LinkId, Outcome, Output, RunId};
 use mutirao_wire::cause::Cause;
@@ -65,10 +65,10 @@ pub(super) struct TrialStats {
 pub(super) struct BorrowingTrial<'a> {
     case: &'a BorrowingCase,
     world: World,
-    scheduled: SortedMap<Time, Vec<TrialEvent>>,
-    commands: SortedMap<RunKey, SimCommand>,
+    scheduled: BTreeMap<Time, Vec<TrialEvent>>,
+    commands: BTreeMap<RunKey, SimCommand>,
     /// The lender of each guest job, and whether the borrower knows that the job is still fetching its inputs.
-    guests: SortedMap<Attempt, (HostId, bool)>,
+    guests: BTreeMap<Attempt, (HostId, bool)>,
     /// For each master, the time until which it cannot reach the borrower.
     unreachable_until: Vec<Time>,
     stats: TrialStats,
@@ -97,9 +97,9 @@ impl BorrowingTrial<'_> {
         let mut trial = BorrowingTrial {
             case,
             world,
-            scheduled: SortedMap::new(),
-            commands: SortedMap::new(),
-            guests: SortedMap::new(),
+            scheduled: BTreeMap::new(),
+            commands: BTreeMap::new(),
+            guests: BTreeMap::new(),
             unreachable_until: vec![Time::ZERO; case.size.masters],
             stats: TrialStats::default(),
         };

@@ -5,9 +5,9 @@
 //! 2. **Guests never share a card.**
 //! 3. **Jobs move away from a bad card.** Without other faults, every job succeeds.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{Run, RunId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, JobStatus};
@@ -35,9 +35,9 @@ struct CardUse {
 
 #[derive(Default)]
 pub(crate) struct CardOracle {
-    uses: SortedMap<HostId, Vec<CardUse>>,
+    uses: BTreeMap<HostId, Vec<CardUse>>,
     /// The attempts that workers have received from a lender.
-    guests: SortedSet<(HostId, Attempt)>,
+    guests: BTreeSet<(HostId, Attempt)>,
     coverage: Coverage,
 }
 

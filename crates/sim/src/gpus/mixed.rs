@@ -7,8 +7,9 @@
 //!
 //! The test prints each kind's waiting times, and how much the cards were used while jobs arrived.
 
+use std::collections::BTreeMap;
+
 use mutirao_core::Input;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Outcome;
 use mutirao_wire::Json;
 use mutirao_wire::gpus::Gpu;
@@ -49,8 +50,8 @@ struct MixedJob {
 }
 
 /// The jobs by name, which begins with the initial of their user.
-fn workload(rng: &mut SimRng) -> SortedMap<String, MixedJob> {
-    let mut jobs = SortedMap::new();
+fn workload(rng: &mut SimRng) -> BTreeMap<String, MixedJob> {
+    let mut jobs = BTreeMap::new();
     let mut add = |user: char, kind, arrives, takes| {
         jobs.insert(format!("{user}{:03}", jobs.len()), MixedJob { kind, arrives, takes, started: None });
     };
@@ -83,12 +84,12 @@ fn start_lab(masters: usize, has_gpu_slots: bool) -> ScriptedLab {
 }
 
 /// Runs one lab until its last job has ended. Returns the jobs, and the card-seconds with a job while jobs arrived.
-fn simulate(seed: u64, masters: usize, has_gpu_slots: bool) -> (SortedMap<String, MixedJob>, u64) {
+fn simulate(seed: u64, masters: usize, has_gpu_slots: bool) -> (BTreeMap<String, MixedJob>, u64) {
     let mut jobs = workload(&mut SimRng::new(seed));
     let mut lab = start_lab(masters, has_gpu_slots);
     let mut card_seconds = 0;
-    let mut wasted = SortedMap::<(usize, u32), u64>::new();
-    let mut passed_over = SortedMap::<JobKind, u64>::new();
+    let mut wasted = BTreeMap::<(usize, u32), u64>::new();
+    let mut passed_over = BTreeMap::<JobKind, u64>::new();
     for now in 0.. {
         for (name, job) in jobs.iter().filter(|(_, job)| job.arrives == now) {
             let line = match job.kind {

@@ -24,13 +24,13 @@ mod scripted;
 mod tests;
 mod usage;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
 pub(super) use cards::CardOracle;
 use mutirao_core::{FileEvent, Input};
 use mutirao_loans::whole::LoanConfig;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::{Run, RunId};
 use mutirao_wire::command::CommandSpec;
@@ -97,9 +97,9 @@ impl SimCard {
 /// The parameters of a world with GPUs.
 #[derive(Clone, Debug)]
 pub(super) struct GpuPlan {
-    cards: SortedMap<HostId, Vec<SimCard>>,
+    cards: BTreeMap<HostId, Vec<SimCard>>,
     /// The user of each client, and when their jobs become ready. `None` means at random times.
-    users: SortedMap<HostId, (&'static str, Option<Time>)>,
+    users: BTreeMap<HostId, (&'static str, Option<Time>)>,
     /// What each job of a full lab takes.
     usual_demand: GpuDemand,
     /// The most whole cards that a job takes. Only a job with one card moves away from a bad one within its worker.
@@ -144,8 +144,8 @@ pub(super) fn plan(seed: u64, rng: &mut SimRng) -> Plan {
     let is_full_lab = scenario == GpuScenario::FullLab;
     let count = if has_faults { 2 } else { 1 };
     let mut programs = masters(count, 0);
-    let mut cards = SortedMap::new();
-    let mut resources = SortedMap::new();
+    let mut cards = BTreeMap::new();
+    let mut resources = BTreeMap::new();
     for nth in 0..if has_faults { 5 } else { 1 + rng.pick(2) } {
         let home = nth % count;
         let relief = has_faults && nth >= 3;
@@ -168,7 +168,7 @@ pub(super) fn plan(seed: u64, rng: &mut SimRng) -> Plan {
         cards.insert(programs.len(), own);
         programs.push(SimProgram::Worker { home, masters: vec![home], slots: slots as u32, relief });
     }
-    let mut users = SortedMap::new();
+    let mut users = BTreeMap::new();
     for (nth, user) in (0..).zip(USERS) {
         // Each colleague comes to a full lab after the previous one has left.
         let arrival = is_full_lab.then(|| Time::ZERO + SECOND * (5 + 30 * nth));
@@ -176,7 +176,7 @@ pub(super) fn plan(seed: u64, rng: &mut SimRng) -> Plan {
         programs.push(SimProgram::JobClient { home: if nth == 2 { count - 1 } else { 0 } });
     }
     let mut slots = SlotPlan { has_targeted_faults: has_faults, ..SlotPlan::all_lending(&programs) };
-    slots.services = SortedMap::from_iter(cards.keys().map(|host| (*host, vec!["shell"])));
+    slots.services = BTreeMap::from_iter(cards.keys().map(|host| (*host, vec!["shell"])));
     let usual_demand = rng.one_of(&[GpuDemand::Cards(0), GpuDemand::Cards(1), GpuDemand::Memory(16 * GIB)]);
     let config = LoanConfig { grace: rng.duration(Duration::ZERO, SECOND * 4), ..LoanConfig::default() };
     let timeout = SECOND * 4;
@@ -267,9 +267,9 @@ pub(super) fn granted_cards(machine: &SimMachine, run: RunId) -> Vec<u32> {
 #[derive(Default)]
 pub(super) struct SimCheckpoints {
     /// How much work each job has saved.
-    saved: SortedMap<JobId, Duration>,
+    saved: BTreeMap<JobId, Duration>,
     /// The latest run of each job that has a checkpoint: its attempt number, its start, and the work that it found.
-    runs: SortedMap<JobId, (u32, Time, Duration)>,
+    runs: BTreeMap<JobId, (u32, Time, Duration)>,
 }
 
 impl World {

@@ -10,9 +10,9 @@
 //!
 //! Only the first holds amid faults.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{Run, RunId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, JobId};
@@ -52,16 +52,16 @@ struct Handover {
 
 #[derive(Default)]
 pub(crate) struct PreemptionOracle {
-    running: SortedMap<Attempt, RunningAttempt>,
-    runs: SortedMap<Attempt, RunId>,
+    running: BTreeMap<Attempt, RunningAttempt>,
+    runs: BTreeMap<Attempt, RunId>,
     /// The stopped attempts whose workers have got no other job yet, each with its worker and the time of the stop.
     stopped: Vec<(HostId, Attempt, Time)>,
-    preempted: SortedSet<JobId>,
+    preempted: BTreeSet<JobId>,
     /// Each preempted job, with the job that displaced it.
-    displaced: SortedSet<(JobId, JobId)>,
-    handovers: SortedMap<Attempt, Handover>,
+    displaced: BTreeSet<(JobId, JobId)>,
+    handovers: BTreeMap<Attempt, Handover>,
     /// The users of whom a job has started.
-    served: SortedSet<String>,
+    served: BTreeSet<String>,
     coverage: Coverage,
 }
 

@@ -5,9 +5,10 @@
 //! 2. **Each finished job is counted once**, for its user.
 //! 3. **The records are true.** Without faults, they match the times at which the master assigned and ended attempts.
 
+use std::collections::BTreeMap;
+
 use mutirao_queue::history::History;
 use mutirao_queue::history::usage::{RunReport, StoredUsage, UsageMeter};
-use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::accounting::AccountKind;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body};
@@ -54,7 +55,7 @@ impl World {
 /// The slot time that these records cover, in milliseconds.
 fn covered_ms(journal: &[RunReport]) -> u64 {
     // Skipped time does not count, whatever later reports say.
-    let mut skipped = SortedMap::new();
+    let mut skipped = BTreeMap::new();
     let mut reports = Vec::new();
     for report in journal {
         let until = skipped.entry((&report.job, &report.worker)).or_insert(i64::MIN);
@@ -64,8 +65,8 @@ fn covered_ms(journal: &[RunReport]) -> u64 {
             reports.push((report.start_ms.max(*until), report));
         }
     }
-    reports.order_by_key(|(start, _)| *start);
-    let mut ends = SortedMap::new();
+    reports.sort_by_key(|(start, _)| *start);
+    let mut ends = BTreeMap::new();
     let mut sum = 0;
     for (start, report) in reports {
         let end = ends.entry((&report.job, &report.worker)).or_insert(i64::MIN);
@@ -79,7 +80,7 @@ fn covered_ms(journal: &[RunReport]) -> u64 {
 #[derive(Default)]
 pub(crate) struct UsageOracle {
     /// When the first master assigned each attempt, and when it no longer considered it to be running.
-    attempts: SortedMap<Attempt, (Time, Option<Time>)>,
+    attempts: BTreeMap<Attempt, (Time, Option<Time>)>,
     coverage: Coverage,
 }
 

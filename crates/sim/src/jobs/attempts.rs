@@ -1,6 +1,7 @@
 //! Tracks which worker received and started each job attempt, and checks that no attempt runs twice.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_wire::Attempt;
 use mutirao_wire::time::Time;
 
@@ -28,10 +29,10 @@ struct SentAttempt {
 /// Tracks all attempts of a world.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AttemptTracker {
-    entries: SortedMap<Attempt, SentAttempt>,
+    entries: BTreeMap<Attempt, SentAttempt>,
     /// Attempts that a restarted master is holding for the workers that had begun them, each with its worker and the
     /// time at which the reservation expires.
-    reserved: SortedMap<Attempt, (HostId, Time)>,
+    reserved: BTreeMap<Attempt, (HostId, Time)>,
 }
 
 impl AttemptTracker {

@@ -16,9 +16,9 @@
 //! 6. **Slots are respected.** A worker never runs more jobs than it has slots, apart from those that it was told to
 //!    stop.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{JobNumber, Run, StoredState, lost_after};
 use mutirao_wire::{Attempt, Body, JobId};
 use serde_json::Value;
@@ -69,12 +69,12 @@ struct ResultOrigin {
 /// Collects all observations and checks the invariants.
 #[derive(Default)]
 pub(crate) struct JobsOracle {
-    keys: SortedMap<String, SubmittedKey>,
-    jobs: SortedMap<String, ObservedJob>,
+    keys: BTreeMap<String, SubmittedKey>,
+    jobs: BTreeMap<String, ObservedJob>,
     next_serial: u64,
-    origins: SortedMap<u64, ResultOrigin>,
+    origins: BTreeMap<u64, ResultOrigin>,
     /// Maps the serial number of each result from a native worker to the job for which it was reported.
-    used: SortedMap<u64, String>,
+    used: BTreeMap<u64, String>,
     pub(crate) attempts: AttemptTracker,
     relays: RelayFilter,
 }

@@ -1,8 +1,8 @@
 //! Checks that lender, borrower, worker and ledger agree about each loan some time after the faults.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{LoanState, LoanView};
 use mutirao_worker::OwnershipView;
@@ -25,12 +25,12 @@ pub(super) struct MasterLoanRecords {
 /// The current inconsistencies between loan records, with the time each was first seen.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LoanInconsistencies {
-    since: SortedMap<String, Time>,
+    since: BTreeMap<String, Time>,
 }
 
 impl LoanInconsistencies {
     /// Updates the set of inconsistencies to `current`. Fails if any has lasted longer than `max_age`.
-    pub(super) fn check(&mut self, now: Time, current: SortedSet<String>, max_age: Duration) -> InvariantResult {
+    pub(super) fn check(&mut self, now: Time, current: BTreeSet<String>, max_age: Duration) -> InvariantResult {
         self.since.retain(|what, _| current.contains(what));
         for what in current {
             let since = *self.since.entry(what.clone()).or_insert(now);
@@ -50,9 +50,9 @@ impl LoanInconsistencies {
 /// Finds all inconsistencies between the loan records of native masters and workers.
 pub(super) fn find_inconsistencies(
     masters: &[MasterLoanRecords],
-    workers: &SortedMap<HostId, OwnershipView>,
-) -> SortedSet<String> {
-    let mut all = SortedSet::new();
+    workers: &BTreeMap<HostId, OwnershipView>,
+) -> BTreeSet<String> {
+    let mut all = BTreeSet::new();
     let of = |host: HostId| masters.iter().find(|one| one.host == host);
     let has = |one: &MasterLoanRecords, out: bool, view: &LoanView| {
         // For a loan of slots, the lender and the borrower each use a different loan id, so match the records by worker
@@ -148,7 +148,7 @@ mod tests {
         let open = || Some(json!({ "LOANS": [{ "LOAN_ID": "L", "OWNER": "master-0" }] }));
         let lends = view(true, "master-1");
         let borrows = view(false, "master-0");
-        let count = |masters: &[MasterLoanRecords]| find_inconsistencies(masters, &SortedMap::new()).len();
+        let count = |masters: &[MasterLoanRecords]| find_inconsistencies(masters, &BTreeMap::new()).len();
         let whole = [records(0, vec![lends.clone()], open()), records(1, vec![borrows.clone()], open())];
         assert_eq!(count(&whole), 0);
         assert_eq!(count(&[records(0, vec![lends.clone()], open()), records(1, vec![], None)]), 1);
@@ -162,11 +162,11 @@ mod tests {
     fn an_inconsistency_may_last_for_a_while() {
         let mut disputes = LoanInconsistencies::default();
         let at = |ms| Time::ZERO + Duration::from_millis(ms);
-        let one = || SortedSet::from(["x".to_owned()]);
+        let one = || BTreeSet::from(["x".to_owned()]);
         disputes.check(at(0), one(), Duration::from_secs(1)).unwrap();
         disputes.check(at(1000), one(), Duration::from_secs(1)).unwrap();
         assert!(disputes.check(at(1001), one(), Duration::from_secs(1)).is_err());
-        disputes.check(at(1002), SortedSet::new(), Duration::from_secs(1)).unwrap();
+        disputes.check(at(1002), BTreeSet::new(), Duration::from_secs(1)).unwrap();
         assert_eq!(disputes.first(), None);
         disputes.check(at(1003), one(), Duration::from_secs(1)).unwrap();
         assert_eq!(disputes.first().as_deref(), Some("x"));

@@ -6,8 +6,9 @@
 //! 3. **A repeated request gets the same answer.** For offers and commits that holds after a restart, too.
 //! 4. **Every loan ends**, in the loan tables of both masters.
 
+use std::collections::BTreeMap;
+
 use mutirao_loans::course::CourseSettings;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Config;
 use mutirao_wire::course::{Assignment, Envelope, LoanState, Payload, Range};
 use mutirao_wire::{Address, Body};
@@ -55,9 +56,9 @@ pub(crate) fn range_of(key: &str) -> Range {
 pub(crate) struct CourseLoanOracle {
     /// The id of the committed loan for each worker and epoch. A worker's epoch is a counter that increases with each
     /// loan and each return.
-    commits: SortedMap<(Uuid, u64), Uuid>,
+    commits: BTreeMap<(Uuid, u64), Uuid>,
     /// The first message sent for each combination of sender, incarnation, `request_id` and type.
-    sent: SortedMap<(HostId, u64, Uuid, &'static str), String>,
+    sent: BTreeMap<(HostId, u64, Uuid, &'static str), String>,
 }
 
 impl CourseLoanOracle {

@@ -5,9 +5,9 @@
 //! Only the time during which all borrowers are saturated is counted. Over [`ROUNDS`] turns per borrower, each must get
 //! at least a quarter of the worker time of any other.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::time::{Time, micros};
 
 use crate::Tally;
@@ -36,7 +36,7 @@ pub(crate) struct FairnessOracle {
     /// The time measured so far, during which all borrowers were saturated. It excludes the first turns.
     measured: Duration,
     /// The worker time of each borrower, in microseconds.
-    worker_time: SortedMap<HostId, u64>,
+    worker_time: BTreeMap<HostId, u64>,
 }
 
 impl Oracle for FairnessOracle {

@@ -1,9 +1,9 @@
 //! Checks the invariants of loans by observing workers, masters and ledgers. Eventually all records must agree, and
 //! every worker must be back at its home master.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::Run;
 use mutirao_wire::{Attempt, Body, Epoch, Event, EventKind, ServerId};
 use serde_json::Value;
@@ -30,11 +30,11 @@ pub(crate) struct LoansOracle {
     lent: u64,
     third_party_loans: u64,
     /// The descriptions of the worker adoption events seen so far.
-    adoptions: SortedSet<String>,
+    adoptions: BTreeSet<String>,
     /// The worker that was lent, keyed by lender and epoch (the version number of the command that moved the worker).
-    epochs: SortedMap<(HostId, Epoch), ServerId>,
+    epochs: BTreeMap<(HostId, Epoch), ServerId>,
     /// The master that assigned each attempt to each worker. For a lent slot, this is the lender.
-    assigned_by: SortedMap<(Attempt, HostId), HostId>,
+    assigned_by: BTreeMap<(Attempt, HostId), HostId>,
 }
 
 impl LoansOracle {
@@ -97,7 +97,7 @@ impl Oracle for LoansOracle {
         let max_age = lend.config.lease * 2 + world.plan.timeout * 10 + CONVERGENCE_TIME + extra;
         let mut missing = Vec::new();
         let mut masters = Vec::new();
-        let mut workers = SortedMap::new();
+        let mut workers = BTreeMap::new();
         for (host, machine) in world.machines.iter().enumerate() {
             let Some(node) = machine.node() else { continue };
             if let Some(assignment) = node.ownership_view() {

@@ -8,7 +8,8 @@
 //! 3. **One master at a time**: a worker only starts jobs from its current master. It never runs another master's job
 //!    at the same time, unless that job is being stopped. A job on a lent slot counts as the lender's.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_wire::{Epoch, LoanId};
 use mutirao_worker::OwnershipView;
 
@@ -19,9 +20,9 @@ use crate::network::HostId;
 /// Tracks the epochs and assignments of all workers, keyed by host and incarnation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WorkerEpochChecker {
-    seen: SortedMap<(HostId, u64), Epoch>,
+    seen: BTreeMap<(HostId, u64), Epoch>,
     /// Where each worker worked in each epoch: the master and the loan. The loan is `None` at the home master.
-    assignments: SortedMap<(HostId, u64, Epoch), (HostId, Option<LoanId>)>,
+    assignments: BTreeMap<(HostId, u64, Epoch), (HostId, Option<LoanId>)>,
 }
 
 impl WorkerEpochChecker {

@@ -1,9 +1,9 @@
 //! A simulated client that submits each job of a workload at its scheduled time, without waiting for answers.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::time::{Time, micros};
 use serde_json::json;
 
@@ -48,7 +48,7 @@ impl SimActor for WorkloadSubmitter {
                 (0..context.plan.masters).map(|to| context.connect(self.host, to, CONNECT_LEAD_TIME)).collect();
             return Ok(());
         }
-        let mut lines: SortedMap<HostId, String> = SortedMap::new();
+        let mut lines: BTreeMap<HostId, String> = BTreeMap::new();
         while let Some(job) = self.jobs.get(self.sent).filter(|job| WORKLOAD_START + job.submitted_at <= context.now) {
             let mut line = json!({ "TASK": "SUBMIT", "SERVICE": "work", "PARAMS": { "MICROS": micros(job.duration) } });
             if !context.plan.takes_successors.is_empty() {

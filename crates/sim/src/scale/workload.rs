@@ -1,10 +1,9 @@
 //! The workloads for measuring lending, and how an ideal pool would run them.
 
-use std::cmp::Reverse;
 use std::collections::BinaryHeap;
+use std::cmp::Reverse;
 use std::time::Duration;
 
-use mutirao_sorted::SliceOrder;
 
 use super::{ClusterSize, CompletionTimes};
 use crate::network::HostId;
@@ -60,7 +59,7 @@ impl ArrivalPattern {
             ArrivalPattern::Bursts => (0..3).flat_map(|wave| bursts(size, SECOND * 3 * wave, rng)).collect(),
             ArrivalPattern::Steady => steady(size, rng),
         };
-        jobs.order_by_key(|job| job.submitted_at);
+        jobs.sort_by_key(|job| job.submitted_at);
         jobs
     }
 }

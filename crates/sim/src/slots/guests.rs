@@ -3,7 +3,8 @@
 //! 1. **A local job runs only on its own master's workers**, never on a borrowed slot or a borrowed worker.
 //! 2. **A job that the lender returns does not lose an attempt.**
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_state_machine::{LinkId, Run};
 use mutirao_wire::slots::{GuestOutcome, SlotMessage};
 use mutirao_wire::time::Time;
@@ -20,13 +21,13 @@ use crate::oracle::{Oracle, WorldView};
 pub(crate) struct GuestOracle {
     /// Each borrower's outstanding guest attempts, with the link they were sent on and the job's number of uncounted
     /// attempts at that time.
-    borrowed: SortedMap<(HostId, Attempt), (LinkId, u32)>,
+    borrowed: BTreeMap<(HostId, Attempt), (LinkId, u32)>,
     /// The attempts that a lender has returned, each with its worker. The worker is part of the key because a restarted
     /// master may reuse an attempt number.
-    returned: SortedSet<(Attempt, ServerId)>,
+    returned: BTreeSet<(Attempt, ServerId)>,
     /// Masters that are shutting down and only wait for their disk writes. They ignore further reports about attempts.
     /// After their next start, those attempts do not count towards the jobs' attempt limits.
-    stopped: SortedSet<HostId>,
+    stopped: BTreeSet<HostId>,
 }
 
 /// Whether a job is local. Clients duplicate the `LOCAL` flag in PARAMS, so that the oracle can see it on any machine.

@@ -23,12 +23,12 @@ mod guests;
 mod offers;
 mod waits;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub(super) use guests::GuestOracle;
 use mutirao_loans::slots::{LendingRule, NeighbourConfig, NeighbourGrant, SlotConfig, SlotPolicy};
 use mutirao_loans::whole::LoanConfig;
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LoadConfig;
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::{Address, Attempt, Body, JobOrder};
@@ -53,11 +53,11 @@ const COMMON_SERVICES: [&str; 2] = ["work", "other"];
 #[derive(Clone, Debug, Default)]
 pub(super) struct SlotPlan {
     /// The lending rule of each master that supports slot lending.
-    pub(super) rules: SortedMap<HostId, LendingRule>,
+    pub(super) rules: BTreeMap<HostId, LendingRule>,
     /// The workers whose slots can be lent. They signal this by offering the method `system.features`.
-    pub(super) lendable: SortedSet<HostId>,
+    pub(super) lendable: BTreeSet<HostId>,
     /// Overrides the default services of individual workers.
-    pub(super) services: SortedMap<HostId, Vec<&'static str>>,
+    pub(super) services: BTreeMap<HostId, Vec<&'static str>>,
     /// A master that belongs to another cluster, and connects to all others as their neighbour.
     pub(super) outsider: Option<HostId>,
     /// Whether the first master belongs to another cluster, and all workers can run its commands in isolation.
@@ -219,7 +219,7 @@ pub(super) fn plan(seed: u64, rng: &mut SimRng) -> Plan {
 #[derive(Default)]
 pub(super) struct RelayFilter {
     /// The guest attempts that each lender has received.
-    received: SortedSet<(HostId, Attempt)>,
+    received: BTreeSet<(HostId, Attempt)>,
 }
 
 impl RelayFilter {

@@ -4,9 +4,9 @@
 //! 2. **An offer is used at most once, by the master that received it.** Another master's job never reaches a worker
 //!    without an offer, except as a successor.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
@@ -27,10 +27,10 @@ const OFFER_LIFETIME: Duration = Duration::from_millis(600);
 struct OpenOffers {
     /// How many offered slots of each worker the borrower may still try to use, including those that the lender may
     /// have silently withdrawn.
-    usable: SortedMap<ServerId, u32>,
+    usable: BTreeMap<ServerId, u32>,
     /// How many offered slots of each worker are still binding, because the offers are too recent for the lender to
     /// have withdrawn them.
-    in_force: SortedMap<ServerId, u32>,
+    in_force: BTreeMap<ServerId, u32>,
     /// When the lender started waiting for an answer.
     since: Time,
 }
@@ -64,9 +64,9 @@ impl OpenOffers {
 /// The offers that a running master has made, and the guests that it has accepted.
 #[derive(Default)]
 struct ObservedLender {
-    links: SortedMap<LinkId, OpenOffers>,
+    links: BTreeMap<LinkId, OpenOffers>,
     /// The guest attempts that were received for an offered slot, each with its worker.
-    admitted: SortedSet<(Attempt, ServerId)>,
+    admitted: BTreeSet<(Attempt, ServerId)>,
 }
 
 impl ObservedLender {
@@ -108,7 +108,7 @@ impl ObservedLender {
 /// Checks the invariants of slot offers.
 #[derive(Default)]
 pub(crate) struct OfferOracle {
-    lenders: SortedMap<HostId, ObservedLender>,
+    lenders: BTreeMap<HostId, ObservedLender>,
 }
 
 impl Oracle for OfferOracle {

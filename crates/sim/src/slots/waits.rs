@@ -9,9 +9,9 @@
 //! failed on that worker. A worker reserved for a job that must run alone has no free slots. The time needed to persist
 //! a job start is added to the limit.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::slots::{GuestOutcome, SlotMessage};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, ServiceName, WorkerState, WorkerView};
@@ -51,7 +51,7 @@ enum NeedlessWait {
 #[derive(Default)]
 struct ObservedScheduler {
     /// The non-empty queues, each with the time since which it has been waiting, by the master's clock.
-    waiting: SortedMap<WaitingQueueKey, Time>,
+    waiting: BTreeMap<WaitingQueueKey, Time>,
     /// The native workers that accept jobs.
     workers: Vec<(HostId, WorkerView)>,
     /// The workers that are reserved for a job that must run alone.
@@ -62,13 +62,13 @@ struct ObservedScheduler {
 /// Checks the limits on waiting times.
 #[derive(Default)]
 pub(crate) struct WaitOracle {
-    masters: SortedMap<HostId, ObservedScheduler>,
+    masters: BTreeMap<HostId, ObservedScheduler>,
     /// The service of each attempt on a borrowed slot.
-    services: SortedMap<Attempt, ServiceName>,
+    services: BTreeMap<Attempt, ServiceName>,
     /// When a job last failed on a borrowed slot, by master, service and worker.
-    failed: SortedMap<(HostId, ServiceName, HostId), Time>,
+    failed: BTreeMap<(HostId, ServiceName, HostId), Time>,
     /// The current needless waits, and when each began.
-    needless: SortedMap<(WaitingQueueKey, NeedlessWait), Time>,
+    needless: BTreeMap<(WaitingQueueKey, NeedlessWait), Time>,
 }
 
 impl WaitOracle {
@@ -179,7 +179,7 @@ impl Oracle for WaitOracle {
             self.sample_master(host, world);
         }
         let before = std::mem::take(&mut self.needless);
-        let mut needless = SortedMap::new();
+        let mut needless = BTreeMap::new();
         for (queue, since) in self.masters.values().flat_map(|master| &master.waiting) {
             let waited = world.machines[queue.0].clock.at(world.now).since(*since);
             for what in self.needless_waits(queue, waited, world) {

@@ -8,10 +8,10 @@ mod kind;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_primitives::time::{Backoff, Time};
-use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 
 pub use self::kind::KindDemand;
@@ -95,7 +95,7 @@ impl TrackedAllocation {
 /// The planner state that must survive a restart.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct AllocationTable {
-    pub allocations: SortedMap<AllocationId, TrackedAllocation>,
+    pub allocations: BTreeMap<AllocationId, TrackedAllocation>,
     /// Whether Slurm may have an allocation whose id we never received.
     #[serde(rename = "may_have_more")]
     may_have_untracked: bool,
@@ -118,7 +118,7 @@ pub struct DemandReport {
     /// The demand for each kind of allocation.
     pub kinds: Vec<KindDemand>,
     /// The allocations whose workers are connected.
-    pub workers: SortedMap<AllocationId, WorkerActivity>,
+    pub workers: BTreeMap<AllocationId, WorkerActivity>,
 }
 
 #[derive(Clone, Copy, Debug)]

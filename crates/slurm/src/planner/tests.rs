@@ -28,7 +28,7 @@ struct SlurmSim {
     /// The number of waiting jobs that only the second kind of allocation can run.
     gpu_jobs: u64,
     reason: &'static str,
-    slurm: SortedMap<AllocationId, FakeAllocation>,
+    slurm: BTreeMap<AllocationId, FakeAllocation>,
     submitted: u64,
     calls: u64,
 }
@@ -85,8 +85,8 @@ impl SlurmSim {
         }
     }
 
-    fn work(&mut self) -> SortedMap<AllocationId, WorkerActivity> {
-        let mut workers = SortedMap::new();
+    fn work(&mut self) -> BTreeMap<AllocationId, WorkerActivity> {
+        let mut workers = BTreeMap::new();
         self.slurm.retain(|id, job| {
             if job.starts > self.second {
                 return true;

@@ -3,10 +3,10 @@
 //!
 //! The *label* is the metadata at the start of a backup.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
-use mutirao_sorted::SortedMap;
 
 use super::snapshot::BackupWriter;
 use super::{BackupLabel, LABEL, invalid, read};
@@ -20,7 +20,7 @@ pub(super) const LAB: &str = "lab";
 const TWO_BLOCKS: usize = 1024;
 
 /// The contents of a lab's files, keyed by their paths in the lab directory.
-pub type LabFiles = SortedMap<String, String>;
+pub type LabFiles = BTreeMap<String, String>;
 
 /// The parts of a backup that determine which master and lab it belongs to.
 pub struct BackupInfo {

@@ -11,7 +11,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crc32fast::Hasher;
-use mutirao_sorted::SliceOrder;
 
 use super::{BackupLabel, CHECKSUM, ChecksumReader, FORMAT, LABEL, checksum, invalid};
 use crate::disk::if_found;
@@ -107,7 +106,7 @@ fn list_dir(dir: &DataDir, name: &str) -> io::Result<Vec<String>> {
     for entry in if_found(fs::read_dir(dir.join(name)))?.into_iter().flatten() {
         found.push(format!("{name}/{}", entry?.file_name().to_string_lossy()));
     }
-    found.order();
+    found.sort();
     Ok(found)
 }
 

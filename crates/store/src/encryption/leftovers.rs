@@ -8,7 +8,6 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::text::one_line;
 
 use super::convert::{DIRECTORIES, SCRATCH, small_files};
@@ -35,7 +34,7 @@ impl PlaintextLeftovers {
             found.extend(leftovers_in(&dir));
             found.extend(set_aside(&dir).into_iter().filter(|copy| may_hold_plaintext(copy)));
         }
-        found.order();
+        found.sort();
         PlaintextLeftovers(found)
     }
 

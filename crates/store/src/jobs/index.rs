@@ -3,7 +3,8 @@
 //! A job has up to two *live* records: its *put*, which holds the specification, and its latest state. A *segment* is
 //! one file of the log.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_state_machine::JobNumber;
 
 /// The index is not compacted until it has more than this many entries of removed jobs.
@@ -50,7 +51,7 @@ pub(super) struct JobIndex {
     entries: Vec<JobIndexEntry>,
     dead: usize,
     /// Bytes of live records in each segment.
-    live: SortedMap<u32, u64>,
+    live: BTreeMap<u32, u64>,
 }
 
 impl JobIndex {
@@ -126,7 +127,7 @@ impl JobIndex {
     pub(super) fn check_invariants(&self) {
         assert!(self.entries.windows(2).all(|pair| pair[0].number < pair[1].number));
         assert_eq!(self.entries.iter().filter(|entry| !entry.is_live()).count(), self.dead);
-        let mut live = SortedMap::<u32, u64>::new();
+        let mut live = BTreeMap::<u32, u64>::new();
         for location in self.entries.iter().flat_map(|entry| [entry.locations.put, entry.locations.state]) {
             if location.len > 0 {
                 *live.entry(location.segment).or_default() += u64::from(location.len);
@@ -176,7 +177,7 @@ mod tests {
             steps in proptest::collection::vec((0..40u64, proptest::option::of((0..3u32, 0..9u32, 0..5u32))), 0..200),
         ) {
             let mut index = JobIndex::default();
-            let mut model = SortedMap::new();
+            let mut model = BTreeMap::new();
             let mut undo = Vec::new();
             for (number, change) in steps {
                 let number = JobNumber(number);

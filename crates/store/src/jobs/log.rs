@@ -7,7 +7,8 @@
 //! ([`JobLog::finalise_failure`]). That is when its segment is followed by a new one, whose header records where the
 //! old one ends.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_state_machine::{JobNumber, JobWrite, WriteSeq};
 use mutirao_wire::ServerId;
 
@@ -43,7 +44,7 @@ pub(super) struct JobLog<D> {
     pub(super) master: ServerId,
     pub(super) index: JobIndex,
     /// The segments before the newest, and where each ends.
-    pub(super) older_segments: SortedMap<u32, u64>,
+    pub(super) older_segments: BTreeMap<u32, u64>,
     /// The number of the oldest segment that still belongs to the log. Earlier segments are obsolete.
     pub(super) oldest: u32,
     /// The offset up to which the oldest segment's live records have been copied. `None` if no compaction is running.

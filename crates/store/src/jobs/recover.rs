@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, StoredJob, StoredState};
 use mutirao_wire::ServerId;
 
@@ -28,7 +27,7 @@ pub(super) struct JobLogScan {
     /// The newest segment.
     newest: NewestFile,
     /// The needed segments before the newest, and where each ends.
-    older: SortedMap<u32, u64>,
+    older: BTreeMap<u32, u64>,
     /// The oldest segment that is needed.
     oldest: u32,
     /// The locations of the live records.
@@ -89,7 +88,7 @@ pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, now: u64) -> Result<
     leftovers.extend(headers.keys().filter(|segment| **segment < oldest));
 
     let mut content = ReplayedJobs::default();
-    let mut older = SortedMap::new();
+    let mut older = BTreeMap::new();
     for segment in oldest..newest {
         let header = &headers[&segment];
         let next = &headers[&(segment + 1)];

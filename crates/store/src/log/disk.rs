@@ -4,7 +4,6 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
-use mutirao_sorted::SliceOrder;
 
 use crate::state_dir::io_error;
 use crate::{Cipher, DataDir, StateError, disk};
@@ -118,7 +117,7 @@ impl LogDisk for FileDisk {
         for entry in fs::read_dir(&self.dir)? {
             found.extend(entry?.file_name().to_str().and_then(|name| parse_segment_number(name, self.kind)));
         }
-        found.order();
+        found.sort();
         Ok(found)
     }
 

@@ -1,10 +1,10 @@
 //! A simulated disk for tests, with injectable errors, crashes and power failures.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use mutirao_sorted::SortedMap;
 
 use super::disk::LogDisk;
 use crate::Cipher;
@@ -86,8 +86,8 @@ pub(crate) enum SurvivingWrites {
 #[derive(Clone, Default)]
 struct SimDiskState {
     inodes: Vec<SimFile>,
-    names: SortedMap<u32, usize>,
-    synced_names: SortedMap<u32, usize>,
+    names: BTreeMap<u32, usize>,
+    synced_names: BTreeMap<u32, usize>,
     operations: usize,
     /// The index of the first failing operation, the number of failing operations, and the fault.
     fault: Option<(usize, usize, DiskFault)>,

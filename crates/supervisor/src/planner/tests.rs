@@ -1,7 +1,8 @@
 //! Drives the planner against simulated processes and files, on a virtual clock. The simulation checks the invariants
 //! at every action.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use proptest::prelude::*;
 
 use super::ManagedProcess::{Master, Standby, Worker};
@@ -34,8 +35,8 @@ struct SupervisorSim {
     is_disk_full: bool,
     is_program_missing: bool,
     /// The `.wanted` files.
-    wanted: SortedMap<ManagedProcess, String>,
-    running: SortedMap<ManagedProcess, FakeProcess>,
+    wanted: BTreeMap<ManagedProcess, String>,
+    running: BTreeMap<ManagedProcess, FakeProcess>,
     /// Child exits that have not been reported to the planner yet.
     exits: Vec<SupervisorInput>,
     /// Polls report a change until this time.

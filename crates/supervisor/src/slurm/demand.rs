@@ -1,6 +1,7 @@
 //! Measures the demand for Slurm allocations: a login node asks each master how many allocations that master's waiting
 //! jobs would fill. The query is a field of `POST /lab`, so it is routed and authenticated like a credential renewal.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use mutirao_conventions::own_workers::belongs_to;
@@ -13,7 +14,6 @@ use mutirao_lab::renewal::current_profile;
 use mutirao_lab::roster::{LabRoster, MemberRole};
 use mutirao_lab::{CredentialError, LabResult};
 use mutirao_runtime::in_process::NodeControls;
-use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -50,7 +50,7 @@ pub(super) enum DemandError {
 }
 
 /// The backlog that each master reported, keyed by master id.
-pub(super) type MasterBacklogs = SortedMap<String, AllocationBacklog>;
+pub(super) type MasterBacklogs = BTreeMap<String, AllocationBacklog>;
 
 /// The key and addresses with which a login node contacts its lab. If the login node runs a master itself, this adds
 /// that master's local address.
@@ -65,7 +65,7 @@ pub(super) fn login_node_profile(home: &LabHome, machine: &MachineConfig) -> Lab
 /// Queries all masters, and backs off from offline ones so that they do not slow down the others.
 #[derive(Default)]
 pub(super) struct DemandPoller {
-    skip_until: SortedMap<String, Instant>,
+    skip_until: BTreeMap<String, Instant>,
 }
 
 impl DemandPoller {

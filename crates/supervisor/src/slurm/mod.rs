@@ -21,6 +21,7 @@ mod port;
 pub mod relay;
 pub mod standby;
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::time::{Duration, Instant};
 use std::{env, thread};
@@ -33,7 +34,6 @@ use mutirao_os::PROGRAM;
 use mutirao_slurm::commands::{Slurm, SlurmError};
 use mutirao_slurm::options::SbatchOptions;
 use mutirao_slurm::planner::AllocationTable;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::InvalidInput;
 use serde::{Deserialize, Serialize};
 
@@ -85,7 +85,7 @@ pub enum InvalidOptions {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SlurmSite {
     job_name: String,
-    variables: SortedMap<String, String>,
+    variables: BTreeMap<String, String>,
     /// How many times `up` has been run. Each run resets the retry backoff.
     edits: u64,
     modules: Option<EnvModules>,

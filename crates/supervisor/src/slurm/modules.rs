@@ -3,6 +3,7 @@
 //!
 //! The variable values that modules set are never stored, because they cannot be distinguished from the user's secrets.
 
+use std::collections::BTreeMap;
 use std::env;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,7 +11,6 @@ use std::process::{Command, Stdio};
 use mutirao_conventions::variables::{exported_function_name, is_listed};
 use mutirao_lab::LabResult;
 use mutirao_slurm::commands::last_lines;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::terminal::MODULES;
 use serde::{Deserialize, Serialize};
 
@@ -56,7 +56,7 @@ report
 pub(super) struct EnvModules {
     /// The bash script that defines the command `module`.
     init: PathBuf,
-    settings: SortedMap<String, String>,
+    settings: BTreeMap<String, String>,
     /// The names of the loaded modules, in load order.
     pub(super) loaded: Vec<String>,
 }
@@ -73,9 +73,9 @@ impl EnvModules {
 
     /// Loads the modules in a separate shell, and returns its variables and exported functions. `base` holds the stored
     /// job variables. Fails with the module system's message if a module cannot be loaded.
-    pub(super) fn load(&self, base: &SortedMap<String, String>) -> LabResult<SortedMap<String, String>> {
+    pub(super) fn load(&self, base: &BTreeMap<String, String>) -> LabResult<BTreeMap<String, String>> {
         if self.loaded.is_empty() && !self.init.is_file() {
-            return Ok(SortedMap::new());
+            return Ok(BTreeMap::new());
         }
         let mut command = Command::new("bash");
         command.args(["-c", LOAD_SCRIPT]).arg(&self.init).args(&self.loaded).stdin(Stdio::null());
@@ -96,7 +96,7 @@ impl EnvModules {
 
 /// Builds a `BASH_ENV` script that defines the shell functions exported in `variables`. Dash strips them from the
 /// environment, so a bash script started through `sh -c` would not see them.
-pub(super) fn function_definitions(variables: &SortedMap<String, String>) -> String {
+pub(super) fn function_definitions(variables: &BTreeMap<String, String>) -> String {
     let functions = variables.iter().filter_map(|(name, body)| Some((exported_function_name(name)?, body)));
     functions.map(|(name, body)| format!("{name} {body}\nexport -f {name}\n")).collect()
 }

@@ -4,6 +4,7 @@
 //! One thread serves all connections, because login nodes limit threads per user. A client that is not allowed or
 //! exceeds the limit is disconnected immediately. Dropping the [`RelayPort`] closes everything.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr};
 use std::ops::Range;
@@ -13,7 +14,6 @@ use std::time::{Duration, Instant};
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
-use mutirao_sorted::SortedMap;
 
 const BUFFER_BYTES: usize = 32 << 10;
 
@@ -53,7 +53,7 @@ impl RelayPort {
 
 fn serve(mut poll: Poll, listener: &TcpListener, config: &Weak<Mutex<RelayConfig>>) {
     let mut events = Events::with_capacity(256);
-    let mut connections: SortedMap<Token, RelayedConnection> = SortedMap::new();
+    let mut connections: BTreeMap<Token, RelayedConnection> = BTreeMap::new();
     let mut last = Token(0);
     loop {
         let has_work = connections.values().any(|connection| connection.is_ready);

@@ -5,6 +5,7 @@
 //! keeps a [`RelayPort`] open for each master, accepts connections only from those addresses, and publishes the ports
 //! in `relay.json`.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -14,7 +15,6 @@ use mutirao_lab::contacts::MachineInfo;
 use mutirao_lab::home::{LabFile, LabHome, POLL_INTERVAL, host_name};
 use mutirao_lab::profile::{MasterAddresses, MemberProfile};
 use mutirao_lab::{CredentialError, LabResult};
-use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 
 use super::demand::login_node_profile;
@@ -51,7 +51,7 @@ impl LabFile for RelayAddresses {
 
 /// The open relay ports, keyed by master id.
 #[derive(Default)]
-pub(crate) struct LoginRelay(SortedMap<String, RelayPort>);
+pub(crate) struct LoginRelay(BTreeMap<String, RelayPort>);
 
 impl LoginRelay {
     /// Opens and closes ports to match the current relay requests. Call it every second.

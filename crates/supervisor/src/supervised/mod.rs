@@ -10,6 +10,7 @@ mod reload;
 mod restart;
 mod routes;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::cell::Cell;
 use std::fs::File;
 use std::time::{Duration, Instant};
@@ -24,7 +25,6 @@ use mutirao_lab::{LabResult, admission};
 use mutirao_loans::slots::NeighbourGrant;
 use mutirao_runtime::NeighbourLogin;
 use mutirao_runtime::in_process::NodeControls;
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::Address;
 
@@ -54,14 +54,14 @@ pub struct SupervisedNode {
     /// The names of all neighbours at the last poll.
     neighbours: Vec<String>,
     /// The ids of former circle members whose tokens this master has revoked.
-    revoked: SortedSet<String>,
+    revoked: BTreeSet<String>,
     /// The neighbours that the master connects to, each with the rights granted to it and its CA fingerprint.
-    outbound: SortedMap<Address, (NeighbourGrant, String)>,
+    outbound: BTreeMap<Address, (NeighbourGrant, String)>,
     routes: NodeRoutes,
     /// The route to each outbound neighbour, and this master's own addresses, at the last poll.
-    last_routes: SortedMap<Address, (Address, Vec<String>)>,
+    last_routes: BTreeMap<Address, (Address, Vec<String>)>,
     /// The tokens for the addresses in `outbound`.
-    tokens: SortedMap<Address, TokenFile>,
+    tokens: BTreeMap<Address, TokenFile>,
     /// Whether the node has become ready since it started.
     was_ready: bool,
     watchdog: SupervisorWatchdog,
@@ -86,11 +86,11 @@ impl SupervisedNode {
                 revision: revision.to_owned(),
                 home_master: None,
                 neighbours: Vec::new(),
-                revoked: SortedSet::default(),
-                outbound: SortedMap::new(),
+                revoked: BTreeSet::default(),
+                outbound: BTreeMap::new(),
                 routes: NodeRoutes::default(),
-                last_routes: SortedMap::new(),
-                tokens: SortedMap::new(),
+                last_routes: BTreeMap::new(),
+                tokens: BTreeMap::new(),
                 was_ready: false,
                 watchdog: SupervisorWatchdog::new(ManagedProcess::from_role(node)),
                 directory_watch: FileWatch::for_lab_home(),
@@ -270,7 +270,7 @@ impl SupervisedNode {
         // A neighbouring lab may use the same private addresses as this one. The addresses of this lab's own masters
         // take precedence.
         let own = roster.masters();
-        let mut wanted = SortedMap::new();
+        let mut wanted = BTreeMap::new();
         for (fingerprint, inviter) in roster.inviters.iter().filter(|(_, inviter)| inviter.profile.is_some()) {
             let theirs = self.home.neighbour_dir(fingerprint);
             let profile = self.routes.aliases.with_original_routes(theirs.load()?);

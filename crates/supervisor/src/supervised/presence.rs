@@ -11,7 +11,6 @@ use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::roster::{LabRoster, MemberRole};
 use mutirao_lab::{LabResult, now};
 use mutirao_runtime::in_process::NodeControls;
-use mutirao_sorted::SliceOrder;
 
 /// Registers the handler with a master. Returns a function that records a contact with the member of a given id.
 pub(super) fn serve(home: LabHome, controls: &NodeControls) -> io::Result<impl Fn(&str, &MachineInfo) + Send + use<>> {
@@ -85,7 +84,7 @@ fn members(home: &LabHome, mut contacts: Contacts) -> LabResult<Vec<LabMember>> 
             }
         }
     }
-    all.order_by(|one, other| (&one.name, one.has_ended, other.seen).cmp(&(&other.name, other.has_ended, one.seen)));
+    all.sort_by(|one, other| (&one.name, one.has_ended, other.seen).cmp(&(&other.name, other.has_ended, one.seen)));
     // A user or a neighbour may have joined several times. Keep the latest contact.
     all.dedup_by(|later, first| !later.is_machine() && later.role == first.role && later.name == first.name);
     Ok(all)

@@ -5,7 +5,8 @@
 //! keeps accepting others, so that one long job does not leave the machine idle. It accepts no new jobs if the changed
 //! options affect how jobs run.
 
-use mutirao_sorted::SortedSet;
+use std::collections::BTreeSet;
+
 use mutirao_wire::Attempt;
 
 use crate::machine::MachineConfig;
@@ -90,7 +91,7 @@ pub(super) fn options_differ(options: &[&str], old: &MachineConfig, new: &Machin
 
 /// Describes the differences between two configurations that affect the worker.
 pub(super) fn changes(old: &MachineConfig, new: &MachineConfig) -> Vec<String> {
-    let names = SortedSet::from_iter(old.worker.keys().chain(new.worker.keys()));
+    let names = BTreeSet::from_iter(old.worker.keys().chain(new.worker.keys()));
     let options = names.into_iter().filter(|name| old.worker.get(*name) != new.worker.get(*name));
     let others = [
         ("the new program", !old.has_same_executable(new)),

@@ -4,6 +4,7 @@
 //! Each connection carries one `GET` over TLS, with a certificate generated per process. Each [`ForwardCache`] has its
 //! own key, with which the master signs tickets. A ticket grants read access to exactly one list of objects.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -17,7 +18,6 @@ use mutirao_files::link::{
 };
 use mutirao_files::{Object, ObjectSource, STALL_TIMEOUT};
 use mutirao_os::wall_clock;
-use mutirao_sorted::SortedMap;
 use mutirao_transport::tls::{TrustStore, client_config};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::{ClientConnection, ServerConfig, ServerConnection, StreamOwned};
@@ -59,7 +59,7 @@ pub(crate) struct ForwardPort {
     pub(crate) address: SocketAddr,
     fingerprint: String,
     tls: Arc<ServerConfig>,
-    caches: Mutex<SortedMap<String, Arc<ForwardCache>>>,
+    caches: Mutex<BTreeMap<String, Arc<ForwardCache>>>,
 }
 
 impl ForwardPort {

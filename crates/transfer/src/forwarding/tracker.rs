@@ -14,6 +14,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::cmp::Reverse;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -25,7 +26,6 @@ use mutirao_files::link::{
 };
 use mutirao_files::refused;
 use mutirao_files::store::BATCH_OBJECTS;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 
 use super::{MIN_BYTES, TICKET_KIND, digest_of};
@@ -114,12 +114,12 @@ fn short_hash((object, _): &ObjectPart) -> u64 {
 /// Tracks the downloads of a master's workers, and assigns their sources.
 #[derive(Default)]
 pub(crate) struct ForwardTracker {
-    fetches: SortedMap<u64, TrackedFetch>,
+    fetches: BTreeMap<u64, TrackedFetch>,
     last_id: u64,
     /// The workers that are temporarily not used as sources, with the expiry times.
-    demoted: SortedMap<SocketAddr, Time>,
+    demoted: BTreeMap<SocketAddr, Time>,
     /// The workers that temporarily fetch only from the master, with the expiry times.
-    isolated: SortedMap<SocketAddr, Time>,
+    isolated: BTreeMap<SocketAddr, Time>,
 }
 
 impl ForwardTracker {
@@ -239,8 +239,8 @@ impl ForwardTracker {
 
     /// How many downloads each worker is serving. Downloads by demoted workers, which have failed or been slow as
     /// sources, are not counted, because they belong at the end of a chain.
-    fn followers(&self, now: Time) -> SortedMap<SocketAddr, usize> {
-        let mut counts = SortedMap::new();
+    fn followers(&self, now: Time) -> BTreeMap<SocketAddr, usize> {
+        let mut counts = BTreeMap::new();
         let active = self.fetches.values().filter(|fetch| fetch.is_active(now) && self.may_serve(fetch, now));
         for source in active.filter_map(|fetch| self.get(fetch.trial.map_or(fetch.origin, |(usual, _)| usual))) {
             *counts.entry(source.forwarder.address).or_default() += 1;

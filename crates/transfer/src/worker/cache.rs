@@ -12,7 +12,6 @@ use std::time::Duration;
 use mutirao_files::local::{LocalObjects, ObjectOrigin};
 use mutirao_files::store::{AccessScope, ObjectStore};
 use mutirao_files::{LARGE_BYTES, Object};
-use mutirao_sorted::SliceOrder;
 
 use super::RunFiles;
 
@@ -32,7 +31,7 @@ pub(super) fn cache_outputs(run_files: &RunFiles, outputs: &LocalObjects, took: 
     if large.is_empty() || is_at_master || run_files.is_guest() {
         return;
     }
-    large.order_by_key(|(object, _)| u64::MAX - object.size);
+    large.sort_by_key(|(object, _)| u64::MAX - object.size);
     let store = &run_files.shared.store;
     // One job must not evict the whole cache or use up the disk space that the next job needs.
     let mut free = (store.max_cache_bytes.load(Relaxed) / 2).min(store.free_bytes() / (2 * MAX_THREADS as u64));

@@ -10,7 +10,6 @@ use mutirao_files::link::{ObjectSink, TransferPeer};
 use mutirao_files::{Object, TreePath, listing, refused};
 use mutirao_service::Workspace;
 use mutirao_service::setup::{JobCondaEnv, SetupJobFiles};
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::conda;
 use mutirao_wire::setup::SetupSpec;
 
@@ -19,7 +18,7 @@ use super::RunFiles;
 /// Parses a command's dataset paths, dropping duplicates and paths nested in another dataset.
 pub(super) fn parse_paths(paths: &[String]) -> Vec<TreePath> {
     let mut names = Vec::from_iter(paths.iter().filter_map(|path| listing::unescape(path)));
-    names.order_by(TreePath::cmp);
+    names.sort_by(TreePath::cmp);
     names.dedup_by(|name, earlier| name == earlier || name.is_below(earlier));
     names
 }

@@ -811,7 +811,7 @@ fn failover_ignores_a_third_party_borrower_and_its_failover_list() {
         harness.deliver(link, forged_welcome("M7", "M1", epoch(0, 5), loan_id(), Some(Duration::from_secs(30))));
         harness.take();
         harness.deliver(link, move_command(MoveKind::Return, 1, "M1", "M1", epoch(0, 5), Some(0)));
-        let mut called = mutirao_sorted::SortedSet::new();
+        let mut called = std::collections::BTreeSet::new();
         for _ in 0..200 {
             for effect in harness.take() {
                 if let WorkerEffect::Output(Output::Open { link, address, .. }) = effect {

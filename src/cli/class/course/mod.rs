@@ -14,7 +14,6 @@ use mutirao_classroom::manifest::TeamManifest;
 use mutirao_cli_support::CliResult;
 use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_os::wall_clock;
-use mutirao_sorted::SliceOrder;
 use mutirao_store::default_base;
 use mutirao_wire::course::{Envelope, Party, Payload, TaskResult};
 use mutirao_wire::text::printable;
@@ -34,7 +33,7 @@ fn imported() -> Vec<PathBuf> {
     let entries = import_dir().into_iter().flat_map(fs::read_dir).flatten().flatten();
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     files.retain(|file| file.extension().is_some_and(|it| it == "json"));
-    files.order();
+    files.sort();
     files
 }
 

@@ -1,8 +1,8 @@
 //! The circle tables in `node member ls`. Each member lab gets one row, regardless of how many masters either lab has.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use serde::Serialize;
@@ -63,8 +63,8 @@ fn is_connected(member: &MemberRow) -> bool {
 /// Formats one section of output lines per circle.
 pub(super) fn paragraphs(all: &[MemberRow], style: OutputStyle) -> Vec<Vec<String>> {
     let mut entries = Vec::from_iter(all.iter().filter_map(|member| Some((member, member.in_circle.as_ref()?))));
-    entries.order_by_key(|(member, _)| !is_connected(member));
-    let mut circles = SortedMap::<&str, SortedMap<&str, MemberEntries<'_>>>::new();
+    entries.sort_by_key(|(member, _)| !is_connected(member));
+    let mut circles = BTreeMap::<&str, BTreeMap<&str, MemberEntries<'_>>>::new();
     for (member, stats) in entries {
         circles.entry(&stats.circle).or_default().entry(&member.name).or_default().push((member, stats));
     }
@@ -78,7 +78,7 @@ fn paragraph(circle: &str, members: Vec<MemberEntries<'_>>, style: OutputStyle) 
     lines.extend(table::grid(&COLUMNS, &rows, style.viewport()));
     lines.push(LEGEND.to_owned());
     // Group members by reason, because many often share one, such as this machine's lending hours.
-    let mut reasons = SortedMap::<&str, SortedSet<&str>>::new();
+    let mut reasons = BTreeMap::<&str, BTreeSet<&str>>::new();
     for (member, _) in members.iter().flatten().filter(|(member, _)| is_connected(member) && !member.reason.is_empty())
     {
         reasons.entry(&member.reason).or_default().insert(&member.name);

@@ -3,11 +3,11 @@
 //! Linux lists all TCP connections in `/proc/net`, closed ones for another minute. That list can take seconds to read,
 //! so it is read only before and after a partition. Other systems give no evidence.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::SortedSet;
 
 use super::Node;
 use super::ports::PortBlock;
@@ -34,7 +34,7 @@ type Connection = (u16, Node);
 #[derive(Clone)]
 pub(super) struct OwnConnections {
     ports: PortBlock,
-    known: Arc<Mutex<SortedSet<Connection>>>,
+    known: Arc<Mutex<BTreeSet<Connection>>>,
 }
 
 impl OwnConnections {

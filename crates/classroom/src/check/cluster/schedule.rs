@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::rng::Rng;
 
 use super::{Node, Text};
@@ -136,7 +135,7 @@ impl Schedule {
             PlannedStep::IsolateLeader => {
                 others.truncate(self.rng.below(largest_minority(self.size) as u64) as usize);
                 others.push(leader);
-                others.order();
+                others.sort();
                 Fault::Partition(others)
             }
             PlannedStep::Delay => {

@@ -3,9 +3,9 @@
 //!
 //! Its size is bounded: a message that repeats within a step is only counted, and old output is dropped.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::{SliceOrder, SortedMap};
 use serde_json::Value;
 
 use super::judge::StoryLine;
@@ -37,7 +37,7 @@ pub(super) struct Timeline {
     started: Instant,
     lanes: Vec<String>,
     steps: Vec<TimelineStep>,
-    last_answers: SortedMap<(ProbedTask, Node), AnswerContent>,
+    last_answers: BTreeMap<(ProbedTask, Node), AnswerContent>,
     output: Vec<NodeOutput>,
 }
 
@@ -45,7 +45,7 @@ impl Timeline {
     pub(super) fn new(ports: PortBlock, size: usize, started: Instant, language: Language) -> Timeline {
         let lanes = Node::all(size).map(|node| format!("{node} :{}", ports.own(node))).collect();
         let output = vec![NodeOutput::default(); size];
-        Timeline { language, started, lanes, steps: Vec::new(), last_answers: SortedMap::new(), output }
+        Timeline { language, started, lanes, steps: Vec::new(), last_answers: BTreeMap::new(), output }
     }
 
     pub(super) fn size(&self) -> usize {
@@ -147,7 +147,7 @@ impl Timeline {
             1 => row.clone(),
             _ => DiagramRow { label: format!("{} ×{count}", row.label), ..row.clone() },
         }));
-        rows.order_by(|one, other| one.t.total_cmp(&other.t));
+        rows.sort_by(|one, other| one.t.total_cmp(&other.t));
         if let Some(last) = rows.last()
             && step.omitted_rows > 0
         {

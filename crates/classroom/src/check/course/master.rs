@@ -1,11 +1,11 @@
 //! Conformance tests for a master of protocol generation 2026/2. The checker acts as its workers and as a load
 //! generator.
 
+use std::collections::BTreeSet;
 use std::cell::{Cell, RefCell};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::SortedSet;
 use mutirao_wire::Address;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -120,8 +120,8 @@ pub(super) fn register_worker(run: &CheckRun, index: usize) -> CaseOutcome<Envel
 }
 
 /// Submits up to `count` tasks, stopping early if `are_wanted` returns false. Returns their ids.
-pub(super) fn submit(run: &CheckRun, count: usize, are_wanted: impl Fn() -> bool) -> CaseOutcome<SortedSet<String>> {
-    let as_node = |me: &Value| -> CaseOutcome<SortedSet<String>> {
+pub(super) fn submit(run: &CheckRun, count: usize, are_wanted: impl Fn() -> bool) -> CaseOutcome<BTreeSet<String>> {
+    let as_node = |me: &Value| -> CaseOutcome<BTreeSet<String>> {
         let conn = connect(run, me)?;
         let one = |id: String| {
             let task = json!({"task_id": id, "task_kind": "sum_range", "parameters": {"start": 1, "end": 1000}});
@@ -157,8 +157,8 @@ fn deliver(worker: &EnvelopeConn, result: &Value) -> CaseOutcome<Value> {
 }
 
 /// Completes tasks until the queue is empty, and returns their ids.
-pub(super) fn drain(workers: &[EnvelopeConn]) -> CaseOutcome<SortedSet<String>> {
-    let mut done = SortedSet::new();
+pub(super) fn drain(workers: &[EnvelopeConn]) -> CaseOutcome<BTreeSet<String>> {
+    let mut done = BTreeSet::new();
     while done.len() < 10_000 {
         let results = workers.iter().map(take_task).collect::<CaseOutcome<Vec<_>>>()?;
         if results.iter().all(Option::is_none) {

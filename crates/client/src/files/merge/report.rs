@@ -1,12 +1,11 @@
 //! Tells the user how the merged result differs from that of a *local loop*: a shell loop that would run the same
 //! commands one after another in the current directory.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, BTreeMap};
 use std::path::{Path, PathBuf};
 
 use mutirao_files::project::{CONFLICTS_DIR, PARENT};
 use mutirao_os::PROGRAM;
-use mutirao_sorted::SortedMap;
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::text::printable;
 
@@ -148,7 +147,7 @@ fn pattern_for(path: &Path) -> String {
 /// The differences of one command, each with the paths that it affects.
 #[derive(Default)]
 pub(super) struct MergeDifferences {
-    paths: SortedMap<MergeDifference, BTreeSet<PathBuf>>,
+    paths: BTreeMap<MergeDifference, BTreeSet<PathBuf>>,
     /// How many successful jobs were not merged.
     pub rejected: usize,
 }

@@ -1,7 +1,8 @@
 //! Builds the `performance_report` that a master sends to the course's metrics collector every 10 s.
 
+use std::collections::BTreeSet;
+
 use mutirao_loans::course::{CourseRequestPurpose, HEARTBEAT_INTERVAL};
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::course_state::CourseLoanRecord;
 use mutirao_wire::course::{LoanState, Master, Party, Payload};
 use mutirao_wire::time::{Time, micros};
@@ -45,7 +46,7 @@ impl DialectHandler<'_> {
         let in_loans = self.loans.iter().flat_map(|loans| loans.lent()).map(|(worker, _)| worker.clone());
         let away = in_loans.chain(stored.lent.iter().filter(is_open).map(CourseLoanRecord::worker));
         let is_absent = |worker: &ServerId| self.farm.is_borrowed(worker).is_none();
-        let lent: SortedSet<ServerId> = away.filter(is_absent).collect();
+        let lent: BTreeSet<ServerId> = away.filter(is_absent).collect();
         let registered = stored.workers.iter().filter(|entry| !entry.is_native).map(|entry| entry.party.server_id());
         let lost = registered.filter(|it| is_absent(it) && !lent.contains(it)).count() as u64;
         let lent = lent.len() as u64;

@@ -3,9 +3,10 @@
 //! The request changes nothing. The masters elect their leader by themselves, with Raft (`group/election`), and their
 //! ELECT messages with a `KIND` reach it through `node/group.rs`.
 
+use std::collections::BTreeSet;
+
 use mutirao_peers::peer::RegistryPeer;
 use mutirao_peers::registry::Registry;
-use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::masters::Participation;
 use mutirao_wire::non_voters::{MAX_NON_VOTERS, NonVoter, NonVoterCause};
@@ -31,8 +32,8 @@ impl GroupHandler<'_> {
 /// first non-voter.
 fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> Body {
     let members = answer.voters.iter().chain(&answer.learners);
-    let members: SortedSet<&ServerId> = members.map(|member| &member.server_id).collect();
-    let mut listed = SortedSet::new();
+    let members: BTreeSet<&ServerId> = members.map(|member| &member.server_id).collect();
+    let mut listed = BTreeSet::new();
     let mut peers = Vec::new();
     for peer in registry.rows().filter(|peer| peer.status == Status::Alive) {
         if let Some(server_id) = &peer.server_id
@@ -45,7 +46,7 @@ fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> Body {
             peers.push(NonVoter { name, address: peer.address.clone(), cause, reason });
         }
     }
-    peers.order_by_key(|peer| peer.cause);
+    peers.sort_by_key(|peer| peer.cause);
     let count = peers.len();
     peers.truncate(MAX_NON_VOTERS);
     let Some(NonVoter { name, address, cause, reason }) = peers.first() else {

@@ -478,7 +478,7 @@ fn ten_thousand_workers_are_no_slower_to_pick_from_than_ten() {
         harness.farm.alive(reply, localhost(), alive, harness.now);
         while harness.farm.poll_effect().is_some() {}
     }
-    let mut given = SortedMap::new();
+    let mut given = BTreeMap::new();
     for n in 0..20_000 {
         let key = harness.assign(assignment(&format!("j{n}"), "primes", "1")).expect("there is room");
         *given.entry(key).or_insert(0) += 1;

@@ -54,14 +54,14 @@ fn step() -> impl Strategy<Value = FarmInput> {
 struct NodeModel {
     harness: FarmHarness,
     /// The worker of each attempt, as far as the node knows.
-    assigned: SortedMap<Attempt, ServerId>,
+    assigned: BTreeMap<Attempt, ServerId>,
     /// Attempts whose result came from a different worker. The assigned worker may or may not report too.
-    settled: SortedSet<Attempt>,
+    settled: BTreeSet<Attempt>,
     /// Finished attempts whose results are not durable yet.
-    ended: SortedSet<Attempt>,
-    calls: SortedSet<JobId>,
+    ended: BTreeSet<Attempt>,
+    calls: BTreeSet<JobId>,
     next: usize,
-    slots: SortedMap<WorkerKey, u32>,
+    slots: BTreeMap<WorkerKey, u32>,
 }
 
 fn nth_attempt(n: usize) -> Attempt {

@@ -1,11 +1,10 @@
 //! A test bench for engines: one clock, a simulated network, disks that lose unwritten data, and checks of all
 //! invariants.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::rng::Rng;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -114,21 +113,21 @@ pub(super) struct RaftTestMember {
 pub(super) struct RaftBench {
     pub(super) now: Time,
     pub(super) rng: Rng,
-    pub(super) members: SortedMap<u64, RaftTestMember>,
+    pub(super) members: BTreeMap<u64, RaftTestMember>,
     pub(super) in_flight: Vec<(Time, RaftMessage)>,
     /// The (sender, receiver) pairs whose messages are dropped.
-    pub(super) blocked: SortedSet<(u64, u64)>,
+    pub(super) blocked: BTreeSet<(u64, u64)>,
     /// The members whose disks complete no writes.
-    pub(super) stalled: SortedSet<u64>,
+    pub(super) stalled: BTreeSet<u64>,
     pub(super) faults: RaftFaults,
     /// Whether messages wait until a test delivers them.
     pub(super) manual_delivery: bool,
     pub(super) trace: TraceHash,
-    pub(super) leaders: SortedMap<u64, u64>,
+    pub(super) leaders: BTreeMap<u64, u64>,
     /// Every applied entry of any member, by index.
-    pub(super) committed: SortedMap<u64, LedgerEntry>,
+    pub(super) committed: BTreeMap<u64, LedgerEntry>,
     /// For each read id, the commit index at the time when the read started.
-    pub(super) read_ids: SortedMap<u64, u64>,
+    pub(super) read_ids: BTreeMap<u64, u64>,
     pub(super) chunks: u64,
     pub(super) installs: u64,
 }
@@ -138,16 +137,16 @@ impl RaftBench {
         let mut bench = RaftBench {
             now: Time::from_micros(1_000_000),
             rng: Rng::new(seed),
-            members: SortedMap::new(),
+            members: BTreeMap::new(),
             in_flight: Vec::new(),
-            blocked: SortedSet::new(),
-            stalled: SortedSet::new(),
+            blocked: BTreeSet::new(),
+            stalled: BTreeSet::new(),
             faults: RaftFaults { net_delay: 2, disk_delay: 2, ..RaftFaults::default() },
             manual_delivery: false,
             trace: TraceHash(0xcbf2_9ce4_8422_2325),
-            leaders: SortedMap::new(),
-            committed: SortedMap::new(),
-            read_ids: SortedMap::new(),
+            leaders: BTreeMap::new(),
+            committed: BTreeMap::new(),
+            read_ids: BTreeMap::new(),
             chunks: 0,
             installs: 0,
         };

@@ -518,11 +518,11 @@ fn election_timeouts_are_spread_and_drawn_from_the_seed() {
         stood
     };
     assert_eq!(stands(1), stands(1), "the crate's own random numbers are not used");
-    let first: mutirao_sorted::SortedSet<u64> = (0..60).map(|seed| stands(seed)[0]).collect();
+    let first: std::collections::BTreeSet<u64> = (0..60).map(|seed| stands(seed)[0]).collect();
     assert!(first.len() > 15, "{first:?}");
     assert!(first.iter().all(|ms| (250..=510).contains(ms)), "{first:?}");
     let times = stands(1);
-    let gaps: mutirao_sorted::SortedSet<u64> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
+    let gaps: std::collections::BTreeSet<u64> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
     assert!(gaps.len() > 3, "drawn anew each time: {gaps:?}");
 }
 

@@ -4,9 +4,9 @@
 //! `MUTIRAO_SIM_SEED=7 cargo test -p mutirao-group election::tests::random` runs only that seed.
 //! `MUTIRAO_SIM_SEEDS=10000` sets the number of seeds.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mutirao_sorted::SortedSet;
 
 use super::super::*;
 use super::bench::*;
@@ -28,7 +28,7 @@ struct FaultInjector {
     read_counter: u64,
     changes: u64,
     /// The proposals that a leader has accepted, by index and term.
-    proposals: SortedSet<(u64, u64)>,
+    proposals: BTreeSet<(u64, u64)>,
 }
 
 impl FaultInjector {
@@ -194,7 +194,7 @@ fn run_with_faults(seed: u64, voters: &[u64]) -> FaultRunStats {
     let bench = RaftBench::new(voters, seed);
     let next_id = voters.len() as u64 + 1;
     let mut injector =
-        FaultInjector { bench, next_id, proposed: 0, read_counter: 0, changes: 0, proposals: SortedSet::new() };
+        FaultInjector { bench, next_id, proposed: 0, read_counter: 0, changes: 0, proposals: BTreeSet::new() };
     let bench = &mut injector.bench;
     let loss = bench.rng.below(4) * 60;
     let duplication = bench.rng.below(3) * 60;

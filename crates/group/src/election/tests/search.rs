@@ -1,9 +1,9 @@
 //! A bounded search over the actions of three engines. Engines cannot be cloned, so each path is replayed from the
 //! start. The bench reports broken invariants on the shortest path that leads to them.
 
+use std::collections::BTreeSet;
 use std::hash::{Hash, Hasher};
 
-use mutirao_sorted::SortedSet;
 
 use super::super::*;
 use super::bench::*;
@@ -94,7 +94,7 @@ fn fingerprint(bench: &RaftBench) -> u64 {
 
 /// Searches breadth first from the end of `prefix`, up to `limit` states. Returns the number of states and of leaders.
 fn search(prefix: &[SearchAction], limit: usize) -> (usize, u64) {
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     let mut paths: Vec<Vec<SearchAction>> = vec![prefix.to_vec()];
     let mut next = 0;
     let mut leaders = 0;

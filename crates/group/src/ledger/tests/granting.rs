@@ -2,9 +2,9 @@
 //! of the leader. At every moment, a client that may rely on the lease by its own clock must be the holder in the
 //! ledger.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::rng::Rng;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Command, LedgerEntry, LedgerItem};
@@ -128,7 +128,7 @@ struct LeaseSim {
     fault: InjectedLeaseBug,
     now: u64,
     seq: u64,
-    events: SortedMap<(u64, u64), LeaseSimEvent>,
+    events: BTreeMap<(u64, u64), LeaseSimEvent>,
     masters: Vec<LeaseSimMaster>,
     holders: Vec<LeaseSimHolder>,
     /// The real leader.
@@ -137,7 +137,7 @@ struct LeaseSim {
     log: Vec<LedgerEntry>,
     truth: TestLedger,
     /// The requester waiting for each log entry.
-    requesters: SortedMap<usize, (usize, usize, Time)>,
+    requesters: BTreeMap<usize, (usize, usize, Time)>,
     /// The number of leases that a leader has expired, to show that the test is effective.
     expired: u64,
     renewed: u64,
@@ -173,14 +173,14 @@ impl LeaseSim {
             fault,
             now: 0,
             seq: 0,
-            events: SortedMap::new(),
+            events: BTreeMap::new(),
             masters: clocks[..MASTERS].iter().map(master).collect(),
             holders: clocks[MASTERS..].iter().map(holder).collect(),
             leader: 0,
             term: 1,
             log: vec![found],
             truth,
-            requesters: SortedMap::new(),
+            requesters: BTreeMap::new(),
             expired: 0,
             renewed: 0,
         };

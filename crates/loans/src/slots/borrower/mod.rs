@@ -14,10 +14,9 @@ mod successors;
 mod time_left;
 mod wants;
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate};
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::worker_timing::lost_after;
@@ -124,7 +123,7 @@ struct LenderSession {
     link: LinkId,
     /// The running attempts that the lender has reported since this link opened. `None` once its first OFFER has marked
     /// the end of that list.
-    listed: Option<SortedSet<Attempt>>,
+    listed: Option<BTreeSet<Attempt>>,
     /// The slot requests as the lender currently knows them.
     sent_wants: Vec<SlotRequest>,
     /// Offered slots to return with the next WANT.
@@ -137,9 +136,9 @@ struct LenderSession {
     /// When a slot of this lender was last needed or in use.
     last_needed: Time,
     /// The workers that the lender has offered.
-    workers: SortedSet<ServerId>,
+    workers: BTreeSet<ServerId>,
     /// The `python3` version of each offered worker, where the lender has reported it.
-    pythons: SortedMap<ServerId, String>,
+    pythons: BTreeMap<ServerId, String>,
     has_whole_workers: bool,
     refusal: Option<String>,
     /// The structured form of `refusal`.
@@ -148,12 +147,12 @@ struct LenderSession {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct SlotBorrower {
-    lenders: SortedMap<ServerId, LenderState>,
-    running: SortedMap<Attempt, BorrowedAttempt>,
+    lenders: BTreeMap<ServerId, LenderState>,
+    running: BTreeMap<Attempt, BorrowedAttempt>,
     offers: VecDeque<SlotOffer>,
     times: time_left::OfferedTimes,
     /// Borrowed workers whose use an operator has ended, each with the time until which it gets no jobs.
-    released: SortedMap<ServerId, Time>,
+    released: BTreeMap<ServerId, Time>,
     search: LenderSearch,
     /// Whether the slot requests may have changed since they were last sent.
     wants_changed: bool,
@@ -184,9 +183,9 @@ impl SlotBorrower {
     }
 
     /// The attempts at an unreachable lender that are still worth waiting for, each with its deadline.
-    fn awaited_attempts(&self, id: &ServerId, now: Time) -> SortedMap<Attempt, Time> {
+    fn awaited_attempts(&self, id: &ServerId, now: Time) -> BTreeMap<Attempt, Time> {
         let Some(LenderState { silent_since: Some(since), grace_policy, .. }) = self.lenders.get(id) else {
-            return SortedMap::new();
+            return BTreeMap::new();
         };
         let end = |borrowed: &BorrowedAttempt| {
             *since + grace_policy.rerun_after(borrowed.prior_runtime + since.since(borrowed.started_at))
@@ -213,15 +212,15 @@ impl SlotLoans {
         let before = self.borrowing.lenders.remove(&id);
         let session = LenderSession {
             link,
-            listed: Some(SortedSet::new()),
+            listed: Some(BTreeSet::new()),
             sent_wants: Vec::new(),
             unused: Vec::new(),
             unstored: VecDeque::new(),
             stored: 0,
             confirmed: 0,
             last_needed: now,
-            workers: SortedSet::new(),
-            pythons: SortedMap::new(),
+            workers: BTreeSet::new(),
+            pythons: BTreeMap::new(),
             has_whole_workers: false,
             refusal: None,
             refusals: Vec::new(),
@@ -376,7 +375,7 @@ impl SlotLoans {
         self.borrowing.wants_changed = true;
     }
 
-    fn abandon_attempts(&mut self, id: &ServerId, except: &SortedSet<Attempt>, why: &str, now: Time) {
+    fn abandon_attempts(&mut self, id: &ServerId, except: &BTreeSet<Attempt>, why: &str, now: Time) {
         let Some(lender) = self.borrowing.lenders.get_mut(id) else { return };
         lender.give_up_at = None;
         if lender.running == 0 {

@@ -12,9 +12,9 @@
 //! During *recovery* the master connects to all candidates, even without a shortage, because any of them may be running
 //! a job that it has lost track of.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::grace_policy::{GracePolicy, MAX_GRACE};
 use mutirao_wire::slots::LoanSide;
 use mutirao_wire::time::Time;
@@ -62,7 +62,7 @@ pub(super) struct LenderSearch {
 /// How far the search has widened in the current shortage.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Fanout {
-    asked: SortedSet<Address>,
+    asked: BTreeSet<Address>,
     /// The size to which `asked` grows in the next step.
     limit: usize,
     /// The number of masters worth asking for the jobs that are waiting now.
@@ -99,7 +99,7 @@ impl LenderSearch {
             }
         } else {
             let limit = usize::try_from(jobs / SLOTS_PER_MASTER).unwrap_or(usize::MAX).max(INITIAL_FANOUT);
-            self.fanout = Some(Fanout { asked: SortedSet::new(), limit, enough });
+            self.fanout = Some(Fanout { asked: BTreeSet::new(), limit, enough });
             self.due = Some(now);
         }
     }

@@ -1,9 +1,9 @@
 //! Caches the remaining lifetime of offered workers, so that lenders stop offering them for jobs that would not finish
 //! in time.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::MAX_WORKERS;
 use mutirao_state_machine::time_requirement::TimeRequirement;
 use mutirao_wire::ServerId;
@@ -21,7 +21,7 @@ const REQUEST_DELAY: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct OfferedTimes {
-    by_worker: SortedMap<ServerId, TimeLeft>,
+    by_worker: BTreeMap<ServerId, TimeLeft>,
     expires_at: Option<Time>,
 }
 

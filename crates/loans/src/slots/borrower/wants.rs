@@ -11,7 +11,8 @@
 //! Only an offer shows that a neighbour is idle. So for jobs that must stay in the lab and have waited for a while, a
 //! *probe* requests one slot, which is then declined. It names only the method, and nothing of the jobs.
 
-use mutirao_sorted::{SliceOrder, SortedMap};
+use std::collections::BTreeMap;
+
 use mutirao_state_machine::LinkId;
 use mutirao_wire::slots::{
     LoanSide, MAX_EXCEPTED, MAX_SLOT_REQUESTS, MAX_UNUSED, MAX_WITH_NEEDS, QualifiedMethod, SlotMessage, SlotRequest,
@@ -38,7 +39,7 @@ impl SlotLoans {
             return Vec::new();
         }
         let is_offered = |worker: &&ServerId| session.as_ref().is_some_and(|it| it.workers.contains(*worker));
-        let mut by_method: SortedMap<(&QualifiedMethod, &Needs), SlotRequest> = SortedMap::new();
+        let mut by_method: BTreeMap<(&QualifiedMethod, &Needs), SlotRequest> = BTreeMap::new();
         for (ready_queue, count) in self.shortage.demand().filter(|(it, _)| self.may_run_at(&partner.id, it)) {
             let unwanted = self.shortage.excluded_workers(ready_queue).iter().chain(self.borrowing.released.keys());
             let except = Vec::from_iter(unwanted.filter(is_offered).cloned());
@@ -62,7 +63,7 @@ impl SlotLoans {
             want.except.retain(|worker| except.contains(worker));
         }
         let mut wants: Vec<SlotRequest> = by_method.into_values().collect();
-        wants.order_by_key(|want| std::cmp::Reverse(want.count));
+        wants.sort_by_key(|want| std::cmp::Reverse(want.count));
         for ready_queue in self.shortage.to_probe().filter(|it| lender.is_missed_by(it)) {
             if !wants.iter().any(|want| want.method == ready_queue.method && want.needs.is_plain()) {
                 wants.push(SlotRequest {

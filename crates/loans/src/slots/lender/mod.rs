@@ -12,10 +12,9 @@ mod successors;
 mod views;
 mod worker_policy;
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap};
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::worker_timing::lost_after;
@@ -100,7 +99,7 @@ struct BorrowerState {
     give_up_at: Option<Time>,
     grace_policy: GracePolicy,
     wants: Vec<SlotRequest>,
-    shares: SortedMap<ServerId, WorkerShare>,
+    shares: BTreeMap<ServerId, WorkerShare>,
     /// The total of `offered` over all `shares`. `running` is summed likewise.
     offered: u32,
     running: u32,
@@ -108,11 +107,11 @@ struct BorrowerState {
     /// them only once.
     extra_slots: u32,
     /// The number of slots offered so far for each requested set of needs, so that the sets take turns.
-    slots_by_needs: SortedMap<Needs, u64>,
+    slots_by_needs: BTreeMap<Needs, u64>,
     /// Requested needs that no local worker could meet.
     unmet: Vec<(Needs, (Cause, String), Option<String>)>,
     /// The `python3` version last sent to the borrower for each worker.
-    sent_pythons: SortedMap<ServerId, String>,
+    sent_pythons: BTreeMap<ServerId, String>,
     /// Whether the borrower has commands that local workers could run but cannot sandbox.
     lacks_sandbox: bool,
     /// Requests that local workers could serve, but that their machines' lending policies forbid.
@@ -143,28 +142,28 @@ struct BorrowerState {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct SlotLender {
-    borrowers: SortedMap<ServerId, BorrowerState>,
-    guests: SortedMap<GuestKey, GuestAttempt>,
-    successors: SortedMap<GuestKey, successors::WaitingGuest>,
+    borrowers: BTreeMap<ServerId, BorrowerState>,
+    guests: BTreeMap<GuestKey, GuestAttempt>,
+    successors: BTreeMap<GuestKey, successors::WaitingGuest>,
     series_numbers: successors::SeriesNumbers,
     /// The number of local workers that accept jobs, if `keep` is set.
     healthy_workers: usize,
     /// Recently stopped guests, whose results may still arrive, each with the time until which it is remembered.
-    stopped: SortedMap<GuestKey, Time>,
+    stopped: BTreeMap<GuestKey, Time>,
     /// When to prune `stopped`.
     prune_at: Option<Time>,
     /// The number of offered slots on each worker, summed over all borrowers.
-    reserved: SortedMap<ServerId, u32>,
+    reserved: BTreeMap<ServerId, u32>,
     /// Capacity that other guests may not use, so that a borrower's large job will eventually fit. Oldest reservation
     /// first.
     holds: Vec<offers::CapacityHold>,
     /// Set when a slot may have become free or a borrower may want more, so that new offers are considered.
     pub(super) may_lend: bool,
     /// Workers whose loans an operator has ended, each with the time at which its guests are stopped.
-    pub(super) released: SortedMap<ServerId, Time>,
+    pub(super) released: BTreeMap<ServerId, Time>,
     /// Workers whose loans an operator has ended, each with the time at which it may be lent again. Without this pause,
     /// a stopped job would restart on the same worker.
-    pub(super) paused: SortedMap<ServerId, Time>,
+    pub(super) paused: BTreeMap<ServerId, Time>,
     /// The reason why no worker accepts guests, if every machine's lending policy forbids it.
     unlendable_reason: Option<String>,
     /// Whether the machine owners' own programs leave no core free on any worker.
@@ -173,7 +172,7 @@ pub(super) struct SlotLender {
     next_cooldown_end: Option<Time>,
     turns: u64,
     is_lab: bool,
-    lost_guests: SortedMap<GuestKey, outages::LostGuest>,
+    lost_guests: BTreeMap<GuestKey, outages::LostGuest>,
     /// The earliest deadline of a guest whose worker is missing.
     awaited_until: Option<Time>,
 }
@@ -677,13 +676,13 @@ impl BorrowerState {
             give_up_at: None,
             grace_policy: GracePolicy::Strict,
             wants: Vec::new(),
-            shares: SortedMap::new(),
+            shares: BTreeMap::new(),
             offered: 0,
             running: 0,
             extra_slots: 0,
-            slots_by_needs: SortedMap::new(),
+            slots_by_needs: BTreeMap::new(),
             unmet: Vec::new(),
-            sent_pythons: SortedMap::new(),
+            sent_pythons: BTreeMap::new(),
             lacks_sandbox: false,
             policy_refusals: Vec::new(),
             offers_expire_at: now,

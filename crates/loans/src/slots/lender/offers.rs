@@ -5,11 +5,11 @@
 //!
 //! An offered slot is reserved until the borrower uses or returns it, which takes one round trip.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::cmp::Reverse;
 use std::time::Duration;
 
 use mutirao_conventions::software::{default_python, default_python_for_circles};
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::cause::Cause;
@@ -292,7 +292,7 @@ impl SlotLoans {
         self.needs_flush = true;
         self.lending.healthy_workers = healthy;
         let mut eligible = Vec::new();
-        let mut changed = SortedSet::new();
+        let mut changed = BTreeSet::new();
         let mut sent = Vec::new();
         for (id, borrower) in self.lending.borrowers.iter().filter(|(_, it)| it.link.is_some()) {
             let is_whole = self.policy.rule == LendingRule::Threshold && borrower.partner.grant.is_none();
@@ -399,8 +399,8 @@ impl SlotLoans {
         eligible: &[ServerId],
         healthy: usize,
         now: Time,
-    ) -> SortedMap<ServerId, Vec<OfferedSlots>> {
-        let mut offers: SortedMap<ServerId, Vec<OfferedSlots>> = SortedMap::new();
+    ) -> BTreeMap<ServerId, Vec<OfferedSlots>> {
+        let mut offers: BTreeMap<ServerId, Vec<OfferedSlots>> = BTreeMap::new();
         for (at, spare) in spares.iter().enumerate().filter(|_| !eligible.is_empty()) {
             if self.is_kept(spare.worker, healthy) || self.lending.paused.contains_key(spare.worker) {
                 continue;
@@ -509,7 +509,7 @@ impl SlotLoans {
         if self.policy.keep == 0 {
             return false;
         }
-        let mut shared: SortedSet<&ServerId> =
+        let mut shared: BTreeSet<&ServerId> =
             self.lending.borrowers.values().flat_map(|it| it.shares.keys()).collect();
         shared.insert(worker);
         healthy.saturating_sub(shared.len()) < self.policy.keep as usize

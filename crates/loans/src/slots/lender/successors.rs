@@ -3,6 +3,7 @@
 //!
 //! A successor is not a guest until it starts: it takes no offer, earns no credit, and is not listed to anybody.
 
+
 use std::collections::VecDeque;
 
 use mutirao_wire::series::{SeriesStep, SlotReport};
@@ -83,7 +84,7 @@ impl SlotLoans {
     /// jobs and a worker's owner would allow that.
     #[inline]
     pub fn recall_guests(&mut self, may_lend_again: &dyn Fn(&ServerId) -> bool) {
-        let mut known = mutirao_sorted::SortedMap::new();
+        let mut known = std::collections::BTreeMap::new();
         let mut is_allowed = |id, worker| {
             *known.entry((id, worker)).or_insert_with(|| self.keeps_slots(id, worker) && may_lend_again(worker))
         };

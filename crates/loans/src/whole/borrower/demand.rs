@@ -1,6 +1,7 @@
 //! Computes how many more workers the queue needs, and which peers could supply them.
 
-use mutirao_sorted::SortedSet;
+use std::collections::BTreeSet;
+
 use mutirao_wire::ServiceName;
 
 use crate::whole::{LoanPeer, MAX_LOANS, Saturation, ServiceDemand, THIRD_PARTY_SERVICE};
@@ -56,7 +57,7 @@ impl Saturation {
 
     /// The number of waiting jobs that a worker with these services can run.
     pub(super) fn runnable(&self, offers: OfferedServices<'_>) -> u64 {
-        let indices: SortedSet<usize> = match offers {
+        let indices: BTreeSet<usize> = match offers {
             OfferedServices::Anything => return self.pending,
             OfferedServices::Listed(services) => {
                 services.iter().filter_map(|one| self.index_of(one.as_str())).collect()

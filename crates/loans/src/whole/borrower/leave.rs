@@ -1,9 +1,9 @@
 //! Sends borrowed workers home: because they are not needed any more, because their lender wants them back, or because
 //! their lease has expired.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LogLevel;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::facts::Facts;
@@ -22,7 +22,7 @@ use crate::whole::{LoanNotice, LoanParty, LoanRequestToken, WorkerLoans};
 /// A `COMMAND_RELEASE` in flight. Its workers are sent home when it is answered or times out.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct OutgoingRelease {
-    pub(super) workers: SortedSet<ServerId>,
+    pub(super) workers: BTreeSet<ServerId>,
     pub(super) until: Time,
 }
 
@@ -33,7 +33,7 @@ impl WorkerLoans {
             return;
         }
         self.borrower.next_round_at = self.borrower.next_round_at.max(now + self.ctx.config.cooldown);
-        let mut announced: SortedMap<LoanParty, Vec<ServerId>> = SortedMap::new();
+        let mut announced: BTreeMap<LoanParty, Vec<ServerId>> = BTreeMap::new();
         for worker in all {
             let borrowed = &self.borrower.workers[&worker];
             match borrowed.needs_release_command {

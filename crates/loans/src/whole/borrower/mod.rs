@@ -24,10 +24,10 @@ mod surplus;
 mod uninvited;
 mod workers;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leave::OutgoingRelease;
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::slots::LoanSide;
 use mutirao_wire::time::Time;
 use mutirao_wire::{LoanId, LoanView, ServerId, Terms};
@@ -58,9 +58,9 @@ pub(super) struct WorkerBorrower {
     /// The number of this master's workers that were recalled but have not returned yet.
     recalled: u32,
     round: Option<RequestRound>,
-    promises: SortedMap<ServerId, PromisedWorker>,
+    promises: BTreeMap<ServerId, PromisedWorker>,
     /// For each recently promised worker, the lender and the time of the request. At most [`MAX_PROMISED`] entries.
-    promised_by: SortedMap<ServerId, (ServerId, Time)>,
+    promised_by: BTreeMap<ServerId, (ServerId, Time)>,
     /// Workers that lenders promised without giving their ids.
     unnamed: UnnamedPromises,
     /// The earliest time of the next round.
@@ -69,23 +69,23 @@ pub(super) struct WorkerBorrower {
     failed_rounds: u32,
     /// The peers that were asked and promised no workers. Used only if there are more peers than one round may ask, so
     /// that the next round begins with the others. Cleared once all have been asked.
-    declined: SortedSet<ServerId>,
+    declined: BTreeSet<ServerId>,
     /// The result of the last round, as one sentence.
     last_outcome: String,
-    workers: SortedMap<ServerId, IncomingLoan>,
+    workers: BTreeMap<ServerId, IncomingLoan>,
     deadlines: WorkerDeadlines,
-    renewing: SortedMap<LoanRequestToken, PendingRenewal>,
-    releases: SortedMap<LoanRequestToken, OutgoingRelease>,
+    renewing: BTreeMap<LoanRequestToken, PendingRenewal>,
+    releases: BTreeMap<LoanRequestToken, OutgoingRelease>,
     /// The counter from which display ids are generated for loans without an id.
     last_loan_number: u64,
     /// The masters whose last offer used protocol 2025/2, and which therefore expect a `COMMAND_RELEASE`.
-    legacy_peers: SortedSet<ServerId>,
+    legacy_peers: BTreeSet<ServerId>,
     /// The request format to use for each third-party master.
-    request_forms: SortedMap<ServerId, RequestForm>,
+    request_forms: BTreeMap<ServerId, RequestForm>,
     /// The lenders whose status is TIMEOUT. No worker is sent back to them.
-    timed_out: SortedSet<ServerId>,
+    timed_out: BTreeSet<ServerId>,
     /// Third-party workers that arrived without being promised and were sent home. At most [`MAX_LOANS`].
-    uninvited: SortedMap<ServerId, UninvitedWorker>,
+    uninvited: BTreeMap<ServerId, UninvitedWorker>,
     pub(super) history: LoanHistory,
 }
 

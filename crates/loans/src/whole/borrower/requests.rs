@@ -11,10 +11,9 @@
 //! answering, the next format is tried immediately, until all have been tried. If it stays silent, the next round uses
 //! the next format. The format that it answers is remembered ([`RequestForm`]).
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_state_machine::LogLevel;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::text::counted;
@@ -265,12 +264,12 @@ impl WorkerLoans {
         if !is_partial || fresh == 0 {
             self.borrower.declined.clear();
         } else {
-            let known: SortedSet<&ServerId> = queue.iter().map(|one| &one.peer).collect();
+            let known: BTreeSet<&ServerId> = queue.iter().map(|one| &one.peer).collect();
             self.borrower.declined.retain(|peer| known.contains(peer));
         }
         let has_more = is_partial && (fresh == 0 || fresh > MAX_ROUND);
         let rank = |one: &LoanPeer| (self.borrower.declined.contains(&one.peer), one.score);
-        queue.order_by(|a, b| rank(a).cmp(&rank(b)).then_with(|| a.peer.cmp(&b.peer)));
+        queue.sort_by(|a, b| rank(a).cmp(&rank(b)).then_with(|| a.peer.cmp(&b.peer)));
         queue.truncate(MAX_ROUND);
         self.borrower.round =
             Some(RequestRound { queue: queue.into(), is_partial, has_more, in_flight: None, promised: 0 });

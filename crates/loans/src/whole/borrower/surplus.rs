@@ -3,9 +3,9 @@
 //!
 //! `release` is the queue length below which a master stops being saturated (`--release`).
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{ServerId, ServiceName};
@@ -112,10 +112,10 @@ impl WorkerLoans {
         let free =
             |borrowed: &IncomingLoan| borrowed.stage == BorrowStage::Active && !self.borrower.must_keep(borrowed, now);
         let mut all: Vec<_> = self.borrower.workers.iter().filter(|(_, borrowed)| free(borrowed)).collect();
-        all.order_by_key(|(worker, borrowed)| std::cmp::Reverse((borrowed.since, *worker)));
+        all.sort_by_key(|(worker, borrowed)| std::cmp::Reverse((borrowed.since, *worker)));
         // For each job that no local worker can run, keep one borrowed worker that can run it. Prefer the most recently
         // borrowed workers.
-        let mut stranded: SortedMap<&ServiceName, u64> = self.borrower.load.unserved().collect();
+        let mut stranded: BTreeMap<&ServiceName, u64> = self.borrower.load.unserved().collect();
         let mut kept = |borrowed: &IncomingLoan| {
             let service = borrowed.services.iter().find(|service| stranded.contains_key(service))?;
             let left = stranded.get_mut(service)?;

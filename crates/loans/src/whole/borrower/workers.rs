@@ -3,9 +3,9 @@
 //! A worker is *promised* from when a lender agrees to send it until it arrives. A *move command* tells a worker to go
 //! to another master.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_wire::facts::Facts;
 use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
@@ -304,14 +304,14 @@ impl WorkerLoans {
         let due = |borrowed: &IncomingLoan| borrowed.renew_at.is_none_or(|renew_at| renew_at <= now);
         // Retry the requests that have timed out.
         let borrowed_workers = self.borrower.workers.iter().filter(|(_, borrowed)| is_from_lender(borrowed));
-        let late: SortedSet<LoanRequestToken> =
+        let late: BTreeSet<LoanRequestToken> =
             borrowed_workers.clone().filter(|(_, it)| due(it)).filter_map(|(_, it)| it.renewing).collect();
         let needs_renewal = |borrowed: &IncomingLoan| borrowed.renewing.is_none_or(|token| late.contains(&token));
         let mut all: Vec<_> = borrowed_workers
             .filter(|(_, it)| needs_renewal(it))
             .map(|(worker, it)| (it.renew_at, worker.clone()))
             .collect();
-        all.order();
+        all.sort();
         for token in late {
             if self.borrower.renewing.remove(&token).is_some() {
                 self.ctx.out.notice(LoanNotice::CancelRequest { token });

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::SliceOrder;
 use mutirao_wire::{LoanRequest, MAX_WORKERS_NEEDED, ServiceName};
 
 use super::fairness::{CompetingBorrower, fair_share};
@@ -164,7 +163,7 @@ pub(super) fn decide(
         return refuse(LendRefusal::Refused, false, inputs.full_reason.to_owned());
     }
     // Prefer native workers, because they honour leases and return by themselves.
-    lendable.order_by(|a, b| b.native.cmp(&a.native).then_with(|| a.worker.cmp(&b.worker)));
+    lendable.sort_by(|a, b| b.native.cmp(&a.native).then_with(|| a.worker.cmp(&b.worker)));
     let needed = request.needed.clamp(1, MAX_WORKERS_NEEDED) as usize;
     let serves = |competitor: &&CompetingBorrower| {
         lendable.iter().any(|one| why_unlendable(one, &competitor.services).is_none())

@@ -11,9 +11,9 @@
 //!
 //! Third-party masters do not understand recalls, so their workers only become free when they come home.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{MAX_WORKERS_NEEDED, ServerId, ServiceName};
 
@@ -158,7 +158,7 @@ impl WorkerLoans {
         let turn = time_slice(self.ctx.config.lease);
         let mut due: Vec<(Time, &ServerId, &ServerId)> = Vec::new();
         // The number of this master's workers that each borrower has, excluding those that are recalled or returning.
-        let mut keeps: SortedMap<&ServerId, usize> = SortedMap::new();
+        let mut keeps: BTreeMap<&ServerId, usize> = BTreeMap::new();
         for (worker, loan) in &self.lender.lent {
             if matches!(loan.stage, LendStage::Recalled { .. } | LendStage::Returning { .. }) {
                 continue;
@@ -175,7 +175,7 @@ impl WorkerLoans {
         let mut to_recall = Vec::new();
         while to_recall.len() < needed as usize {
             let more = |keeps: usize, mine: usize| keeps >= mine + 2 || (mine == 0 && keeps > 0);
-            let of = |keeps: &SortedMap<&ServerId, usize>, borrower| keeps.get(borrower).copied().unwrap_or(0);
+            let of = |keeps: &BTreeMap<&ServerId, usize>, borrower| keeps.get(borrower).copied().unwrap_or(0);
             let best = (0..due.len())
                 .filter(|nth| more(of(&keeps, due[*nth].2), mine))
                 .max_by_key(|nth| (of(&keeps, due[*nth].2), std::cmp::Reverse((due[*nth].0, due[*nth].1))));

@@ -5,10 +5,10 @@
 //! worker is moved between masters, so that stale messages can be recognised. A *welcome* is a native master's answer
 //! to a native worker's ALIVE.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -25,7 +25,7 @@ use crate::whole::{Lend, LoanNotice, MAX_LOANS, MAX_RELEASES, WorkerLoans, third
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct IncomingRelease {
     /// The workers that have not come home.
-    pub(super) outstanding: SortedSet<ServerId>,
+    pub(super) outstanding: BTreeSet<ServerId>,
     /// The borrower's self-reported id, used to send `RELEASE_COMPLETED` on another link if the link of the
     /// `COMMAND_RELEASE` closes.
     pub(super) to: Option<ServerId>,
@@ -311,7 +311,7 @@ impl WorkerLoans {
             sender.or(release.master.as_ref()).map_or_else(|| from.to_string(), |sender| sender.to_string());
         self.ctx.trace_received("command_release", reply.id.as_ref(), &sender_name);
         let mut accepted = Vec::new();
-        let mut outstanding = SortedSet::new();
+        let mut outstanding = BTreeSet::new();
         for worker in release.workers {
             match self.lender.lent.get(&worker) {
                 // This master has no record of a loan of this worker, so there is no reason to refuse its return.
@@ -338,7 +338,7 @@ impl WorkerLoans {
         {
             return;
         }
-        let new = IncomingRelease { outstanding: SortedSet::new(), to: release.master, returned: None };
+        let new = IncomingRelease { outstanding: BTreeSet::new(), to: release.master, returned: None };
         self.lender.releases.entry(link).or_insert(new).outstanding.extend(outstanding);
     }
 

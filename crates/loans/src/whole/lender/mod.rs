@@ -24,6 +24,7 @@ mod request;
 mod views;
 
 pub use recall::RecallRefusal;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -32,7 +33,6 @@ pub(crate) use decide::{BorrowedCounts, count_healthy, why_unlendable};
 use fairness::WaitingBorrower;
 use ledger::ProposedChange;
 use lifecycle::IncomingRelease;
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_wire::facts::Facts;
 use mutirao_wire::time::Time;
@@ -155,28 +155,28 @@ struct MoveFormat {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct WorkerLender {
-    lent: SortedMap<ServerId, OutgoingLoan>,
-    by_id: SortedMap<LoanId, ServerId>,
-    by_borrower: SortedMap<ServerId, SortedSet<ServerId>>,
+    lent: BTreeMap<ServerId, OutgoingLoan>,
+    by_id: BTreeMap<LoanId, ServerId>,
+    by_borrower: BTreeMap<ServerId, BTreeSet<ServerId>>,
     deadlines: WorkerDeadlines,
     /// The latest move command of each worker that has been lent since startup.
-    last_moves: SortedMap<ServerId, LastMove>,
+    last_moves: BTreeMap<ServerId, LastMove>,
     /// The move command formats of the third-party workers lent since startup, at most [`MAX_LOANS`].
-    move_formats: SortedMap<ServerId, MoveFormat>,
-    pending_grants: SortedMap<u64, PendingGrant>,
+    move_formats: BTreeMap<ServerId, MoveFormat>,
+    pending_grants: BTreeMap<u64, PendingGrant>,
     next_grant_id: u64,
     /// The recall requests in flight.
-    recalls: SortedMap<LoanRequestToken, (ServerId, RequestId)>,
-    cooldowns: SortedMap<ServerId, Time>,
+    recalls: BTreeMap<LoanRequestToken, (ServerId, RequestId)>,
+    cooldowns: BTreeMap<ServerId, Time>,
     /// The borrowers waiting for a free worker.
-    waiting_borrowers: SortedMap<ServerId, WaitingBorrower>,
+    waiting_borrowers: BTreeMap<ServerId, WaitingBorrower>,
     /// `COMMAND_RELEASE`s whose workers have not all come home.
-    releases: SortedMap<LinkId, IncomingRelease>,
-    proposed: SortedMap<ProposalId, ProposedChange>,
+    releases: BTreeMap<LinkId, IncomingRelease>,
+    proposed: BTreeMap<ProposalId, ProposedChange>,
     /// Workers whose loans the group has not agreed on yet.
-    lends_due: SortedSet<ServerId>,
+    lends_due: BTreeSet<ServerId>,
     /// Ended loans that the group has not recorded yet, with their reasons.
-    ends_due: SortedMap<LoanId, String>,
+    ends_due: BTreeMap<LoanId, String>,
     /// When to retry the proposals in `lends_due` and `ends_due`. `None` if there are none.
     propose_at: Option<Time>,
     pub(super) history: LoanHistory,
@@ -249,7 +249,7 @@ impl WorkerLender {
         self.deadlines.check_invariants();
         assert!(self.lent.len() <= MAX_LOANS);
         assert_eq!(self.by_id.len(), self.lent.len());
-        assert_eq!(self.by_borrower.values().map(SortedSet::len).sum::<usize>(), self.lent.len());
+        assert_eq!(self.by_borrower.values().map(BTreeSet::len).sum::<usize>(), self.lent.len());
         for (worker, loan) in &self.lent {
             assert_eq!(self.by_id.get(&loan.loan_id), Some(worker));
             assert!(self.by_borrower[&loan.borrower.peer].contains(worker));

@@ -3,7 +3,8 @@
 //!
 //! A *pending grant* is an accepted loan request that still waits for the group's agreement.
 
-use mutirao_sorted::{SliceOrder, SortedSet};
+use std::collections::BTreeSet;
+
 use mutirao_wire::facts::Facts;
 use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
@@ -33,7 +34,7 @@ impl WorkerLoans {
         }
         let load = &self.borrower.load;
         let useful = self.recallable_workers(load);
-        let services: SortedSet<&ServiceName> = useful.iter().flat_map(|one| &self.lender.lent[one].services).collect();
+        let services: BTreeSet<&ServiceName> = useful.iter().flat_map(|one| &self.lender.lent[one].services).collect();
         let services: Vec<ServiceName> = services.into_iter().cloned().collect();
         let mut wanted = self
             .borrower
@@ -61,7 +62,7 @@ impl WorkerLoans {
         let all = self.lender.lent.iter().filter(|(_, loan)| loan.is_running() && load.needs_any_of(&loan.services));
         // Third-party masters do not understand recalls. Their workers can only be called back before they have left.
         let mut all: Vec<_> = all.filter(|(_, loan)| loan.renewal == RenewalMode::Lease || loan.is_at_home).collect();
-        all.order_by_key(|(_, loan)| loan.since);
+        all.sort_by_key(|(_, loan)| loan.since);
         all.into_iter().map(|(worker, _)| worker.clone()).collect()
     }
 

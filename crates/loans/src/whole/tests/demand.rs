@@ -244,7 +244,7 @@ fn many_loans_are_split_over_several_renewal_requests() {
             named.extend(loans.iter().cloned());
         }
         let count = named.len();
-        let each = named.into_iter().collect::<SortedSet<_>>();
+        let each = named.into_iter().collect::<BTreeSet<_>>();
         assert_eq!((count, each.len()), (150, 150), "turn {seq}: each once");
         assert!(
             effects.iter().all(|effect| !matches!(effect, LoanEffect::Notice(LoanNotice::CancelRequest { .. }))),

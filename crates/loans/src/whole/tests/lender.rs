@@ -371,7 +371,7 @@ fn no_worker_is_promised_twice_and_lent_workers_count_towards_the_cap() {
     again.reply = reply(6, "r-2");
     harness.loans.on_loan_request(again.clone(), at(1));
     let effects = harness.effects();
-    let workers: SortedSet<ServerId> = proposals(&effects)
+    let workers: BTreeSet<ServerId> = proposals(&effects)
         .iter()
         .map(|(_, record)| match record {
             LoanRecord::Lend(entry) => entry.worker.clone(),

@@ -1,7 +1,8 @@
 //! Randomised tests with three masters that lend workers to each other over channels that lose, duplicate and reorder
 //! messages.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::{Output, StateMachine};
 use mutirao_wire::{MoveKind, RequestSeq, Returned, Terms};
@@ -107,13 +108,13 @@ struct LoanTestCluster {
     boots: Vec<u64>,
     loads: Vec<Saturation>,
     workers: Vec<LoanTestWorker>,
-    reserved: SortedSet<ServerId>,
-    queue: SortedMap<(Time, u64), ScheduledLoanEvent>,
+    reserved: BTreeSet<ServerId>,
+    queue: BTreeMap<(Time, u64), ScheduledLoanEvent>,
     next: u64,
-    replies: SortedMap<u64, (usize, u64, LoanRequestToken)>,
+    replies: BTreeMap<u64, (usize, u64, LoanRequestToken)>,
     /// Which master has used a worker at each epoch.
-    used: SortedMap<(ServerId, Epoch), usize>,
-    recorded: SortedMap<LoanId, LentWorker>,
+    used: BTreeMap<(ServerId, Epoch), usize>,
+    recorded: BTreeMap<LoanId, LentWorker>,
     /// A log for debugging failures.
     log: Vec<String>,
     /// How many loans have moved a worker.
@@ -148,12 +149,12 @@ impl LoanTestCluster {
             boots: vec![1; MASTERS],
             loads: vec![unsaturated(0); MASTERS],
             workers: Vec::new(),
-            reserved: SortedSet::new(),
-            queue: SortedMap::new(),
+            reserved: BTreeSet::new(),
+            queue: BTreeMap::new(),
             next: 0,
-            replies: SortedMap::new(),
-            used: SortedMap::new(),
-            recorded: SortedMap::new(),
+            replies: BTreeMap::new(),
+            used: BTreeMap::new(),
+            recorded: BTreeMap::new(),
             log: Vec::new(),
             moves: 0,
             stops: 0,
@@ -621,7 +622,7 @@ impl LoanTestCluster {
         let owner = identity_of(master).server_id;
         let mine: Vec<LentWorker> = self.recorded.values().filter(|loan| loan.owner == owner).cloned().collect();
         let home = self.workers.iter().filter(|worker| worker.owner == master && worker.at == Some(master));
-        let home: SortedSet<ServerId> = home.map(|worker| worker.id.clone()).collect();
+        let home: BTreeSet<ServerId> = home.map(|worker| worker.id.clone()).collect();
         self.with(master, |loans, now| loans.reconcile_with_ledger(&mine, |worker| home.contains(worker), now));
     }
 

@@ -175,7 +175,7 @@ pub(super) fn mount_id(file: impl AsFd) -> rustix::io::Result<u64> {
 fn paths_to_bind(sandbox: &SandboxSpec) -> Vec<&Path> {
     let all = sandbox.writable.iter().chain(&sandbox.shared).chain(&sandbox.devices).map(PathBuf::as_path);
     let hidden = all.filter(|path| PRIVATE_DIRS.iter().any(|(dir, _)| path.starts_with(dir)));
-    Vec::from_iter(mutirao_sorted::SortedSet::from_iter(hidden))
+    Vec::from_iter(std::collections::BTreeSet::from_iter(hidden))
 }
 
 /// Mounts the private directories, and binds the host paths that the command needs into them. Returns the ids of the

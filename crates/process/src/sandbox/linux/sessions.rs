@@ -4,10 +4,10 @@
 //! With autogroups, Linux shares the CPU among sessions before it considers process priorities, and a new session has
 //! the full weight. Unprivileged users can change weights only ten times a second on the whole machine.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
-use mutirao_sorted::SortedSet;
 use rustix::io::Errno;
 use rustix::process::{Pid, getsid};
 
@@ -55,7 +55,7 @@ fn session_of(id: i32) -> Option<i32> {
 /// Lets a thread start a session by calling `allow`, and lowers the session's weight as soon as it exists. Requires
 /// namespaces.
 pub(super) fn start(caller: i32, allow: impl FnOnce()) -> rustix::io::Result<()> {
-    if SortedSet::from_iter(all_pids().filter_map(session_of)).len() >= MAX_SESSIONS {
+    if BTreeSet::from_iter(all_pids().filter_map(session_of)).len() >= MAX_SESSIONS {
         return Err(Errno::PERM);
     }
     let before = session_of(caller);

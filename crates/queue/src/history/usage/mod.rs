@@ -17,11 +17,11 @@
 
 mod totals;
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::accounting::{AccountKind, AccountUsage, AccountingAnswer, AccountingQuery};
 use mutirao_wire::credit::MAX_TOTAL;
@@ -93,9 +93,9 @@ pub struct Watermark {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UsageState {
     pub totals: UsageTotals,
-    pub watermarks: SortedMap<(RunJob, ServerId), Watermark>,
+    pub watermarks: BTreeMap<(RunJob, ServerId), Watermark>,
     /// The neighbour of each borrowed worker that does not belong to this cluster.
-    pub lenders: SortedMap<ServerId, Arc<str>>,
+    pub lenders: BTreeMap<ServerId, Arc<str>>,
 }
 
 /// A snapshot of a meter.
@@ -262,7 +262,7 @@ impl UsageMeter {
     }
 
     /// The totals of all accounts over these days.
-    pub fn totals(&self, days: RangeInclusive<u32>) -> SortedMap<(AccountKind, Arc<str>), Amounts> {
+    pub fn totals(&self, days: RangeInclusive<u32>) -> BTreeMap<(AccountKind, Arc<str>), Amounts> {
         self.state.totals.sum(days)
     }
 

@@ -1,10 +1,10 @@
 //! The usage totals of each account, by UTC day. To bound their size, the oldest days are merged into calendar months,
 //! and then the oldest months are dropped. Only size triggers that, so a wrong clock cannot erase anything.
 
+use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
-use mutirao_sorted::SortedMap;
 use mutirao_wire::accounting::AccountKind;
 
 pub(super) const DAY_MS: i64 = 86_400_000;
@@ -47,13 +47,13 @@ impl Amounts {
 }
 
 /// The accounts of one day or month, indexed by [`AccountKind`].
-pub type Accounts = [SortedMap<Arc<str>, Amounts>; AccountKind::ALL.len()];
+pub type Accounts = [BTreeMap<Arc<str>, Amounts>; AccountKind::ALL.len()];
 
 /// The totals of one master.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UsageTotals {
     /// The accounts of each day. Before `daily_from`, an entry is a month, and its key the month's first day.
-    pub periods: SortedMap<u32, Accounts>,
+    pub periods: BTreeMap<u32, Accounts>,
     /// Always the first day of a month.
     pub daily_from: u32,
     /// The totals may be incomplete up to and including this day, because the master ran without stored totals.
@@ -114,7 +114,7 @@ impl UsageTotals {
 
     /// The number of rows in these days.
     pub fn rows(&self, days: Range<u32>) -> usize {
-        self.periods.range(days).flat_map(|(_, accounts)| accounts).map(SortedMap::len).sum()
+        self.periods.range(days).flat_map(|(_, accounts)| accounts).map(BTreeMap::len).sum()
     }
 
     /// Merges and drops the oldest periods until the limits hold.
@@ -145,8 +145,8 @@ impl UsageTotals {
     }
 
     /// The totals of all accounts over these days.
-    pub(super) fn sum(&self, days: RangeInclusive<u32>) -> SortedMap<(AccountKind, Arc<str>), Amounts> {
-        let mut sums: SortedMap<_, Amounts> = SortedMap::new();
+    pub(super) fn sum(&self, days: RangeInclusive<u32>) -> BTreeMap<(AccountKind, Arc<str>), Amounts> {
+        let mut sums: BTreeMap<_, Amounts> = BTreeMap::new();
         for (_, accounts) in self.periods.iter().filter(|(day, _)| days.contains(day)) {
             for (kind, rows) in AccountKind::ALL.into_iter().zip(accounts) {
                 rows.iter().for_each(|(name, amounts)| sums.entry((kind, name.clone())).or_default().add(*amounts));

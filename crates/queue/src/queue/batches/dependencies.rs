@@ -19,7 +19,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::{
@@ -60,7 +59,7 @@ struct DependencyGate {
 /// A job or batch that other jobs depend on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct AwaitedDependency {
-    gates: SortedSet<GateKey>,
+    gates: BTreeSet<GateKey>,
     /// The dependency's jobs that are NOK or BURIED.
     failed: BTreeSet<JobNumber>,
     /// The dependency's jobs that are retained past their expiry.
@@ -77,9 +76,9 @@ pub(super) struct DependencyGates {
     gates: BTreeMap<GateKey, DependencyGate>,
     awaited: BTreeMap<ServiceName, AwaitedDependency>,
     /// For each batch, the number of its jobs that have each set of dependencies.
-    by_batch: SortedMap<BatchName, SortedMap<GateKey, u64>>,
+    by_batch: BTreeMap<BatchName, BTreeMap<GateKey, u64>>,
     /// The dependencies that changed after a job that depends on them had already been unblocked.
-    invalidated: SortedSet<ServiceName>,
+    invalidated: BTreeSet<ServiceName>,
     /// Lazily computed digests of the outputs of finished dependencies.
     pub(super) digests: BTreeMap<ServiceName, Arc<OutputDigests>>,
     /// The dependent jobs whose last attempt has fetched its inputs, and got the same version of them that was current
@@ -87,9 +86,9 @@ pub(super) struct DependencyGates {
     pub(super) inputs_fetched: BTreeSet<JobNumber>,
     /// The batches whose jobs have run with different versions of their dependencies' outputs, for
     /// `Queue::open_gates` to review.
-    mixed: SortedSet<BatchName>,
+    mixed: BTreeSet<BatchName>,
     /// The dependencies that `Queue::open_gates` must check.
-    changed: SortedSet<ServiceName>,
+    changed: BTreeSet<ServiceName>,
     /// Whether jobs are still being restored from disk, in which case a partly loaded batch may look complete.
     is_restoring: bool,
 }
@@ -201,7 +200,7 @@ impl<'q> BatchReader<'q> {
                 .by_batch
                 .get(name)
                 .into_iter()
-                .flat_map(SortedMap::keys)
+                .flat_map(BTreeMap::keys)
                 .flat_map(|key| key.iter().map(|it| &it.0));
             let awaited = of_job.into_iter().flat_map(|after| &after.names).chain(of_batch);
             found.extend(awaited.take(limit).filter(|name| seen.insert(*name)));

@@ -1,9 +1,8 @@
 //! Describes batches and their jobs, for the answers to BATCHES and BATCH.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, BTreeMap};
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::batch::{BatchJob, BatchQuery};
 use mutirao_wire::time::Time;
@@ -22,8 +21,8 @@ const MAX_EXPLAINED: usize = 8;
 
 impl BatchReader<'_> {
     /// The age of the oldest running attempt of each batch that has one.
-    fn longest_runs(&self, now: Time) -> SortedMap<&BatchName, Duration> {
-        let mut all = SortedMap::new();
+    fn longest_runs(&self, now: Time) -> BTreeMap<&BatchName, Duration> {
+        let mut all = BTreeMap::new();
         for (_, job) in self.table.listed_after(None, Some(JobStatus::Running)) {
             if let Some((batch, (_, took))) = job.batch().zip(job.last_run(SignedTime::at(now))) {
                 let longest = all.entry(batch).or_insert(took);

@@ -4,8 +4,9 @@
 //! A *mark* is a shared value that says that a batch is still being submitted, or has jobs on some master. A
 //! *displaced* job or result is one that an update removed from its batch, but that is kept so that it can be restored.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_conventions::batch_names::{BatchNameResolver, MAX_LISTED_USERS, full_name, short_name};
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{BatchName, JobOptions};
 
 use super::BatchReader;
@@ -14,15 +15,15 @@ use crate::queue::job::Job;
 /// How many jobs of a batch each user has on this master.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct BatchUsers {
-    owners: SortedMap<String, u64>,
+    owners: BTreeMap<String, u64>,
     /// The users who have deliberately added jobs to another user's batch.
-    contributors: SortedMap<String, u64>,
+    contributors: BTreeMap<String, u64>,
     /// The owners of the results that `--update` has removed from the batch but kept for restoring. An empty batch
     /// still belongs to these users, so that nobody else can restore their results.
-    former_owners: SortedMap<String, u64>,
+    former_owners: BTreeMap<String, u64>,
 }
 
-fn add(counts: &mut SortedMap<String, u64>, user: Option<&str>, step: i64) {
+fn add(counts: &mut BTreeMap<String, u64>, user: Option<&str>, step: i64) {
     let Some(user) = user else { return };
     let count = counts.entry(user.to_owned()).or_default();
     *count = count.saturating_add_signed(step);
@@ -62,7 +63,7 @@ impl BatchReader<'_> {
         let Some(batch) = self.records.all.get(name) else { return Vec::new() };
         let submitting = batch.gaps.open.iter().filter_map(|mark| mark.owner.as_ref());
         let elsewhere = batch.gaps.elsewhere.iter().flat_map(|part| &part.owners);
-        let mut all = SortedSet::from_iter(batch.users.owners.keys().chain(submitting).chain(elsewhere));
+        let mut all = BTreeSet::from_iter(batch.users.owners.keys().chain(submitting).chain(elsewhere));
         if all.is_empty() {
             all.extend(batch.users.former_owners.keys());
         }

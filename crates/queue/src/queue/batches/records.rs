@@ -12,7 +12,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use mutirao_sorted::SortedSet;
 use mutirao_state_machine::{JobEnd, JobNumber, StoredState};
 use mutirao_wire::batch::Gaps;
 use mutirao_wire::files::LEFT_BEHIND_FIELD;
@@ -87,7 +86,7 @@ pub(super) struct BatchRecord {
 pub(super) struct BatchTable {
     pub(super) all: BTreeMap<BatchName, BatchRecord>,
     /// The batches whose [`BatchReader::local_part_is_replicated`] may have changed.
-    changed: SortedSet<BatchName>,
+    changed: BTreeSet<BatchName>,
     /// The jobs whose outputs have been lost, including jobs that have no batch.
     pub(super) lost: BTreeSet<JobNumber>,
     /// A one-entry cache: from a hash of an output version and file patterns to the digests of the files that they

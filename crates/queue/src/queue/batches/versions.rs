@@ -8,7 +8,8 @@
 //! the same in the current version is moved to that version, so changes that it cannot see do not make the batch mixed.
 //! Versions are persisted with the jobs, so a batch stays mixed after its dependencies are gone.
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::{BatchName, JobStatus};
 
@@ -21,9 +22,9 @@ use crate::queue::job::Job;
 /// How many successful jobs of a batch ran with each version of their dependencies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct VersionCounts {
-    counts: SortedMap<GateKey, SortedMap<u64, u64>>,
+    counts: BTreeMap<GateKey, BTreeMap<u64, u64>>,
     /// The dependency lists for which more than one version occurs.
-    mixed: SortedSet<GateKey>,
+    mixed: BTreeSet<GateKey>,
 }
 
 impl VersionCounts {
@@ -56,7 +57,7 @@ pub(super) struct VersionReview {
     cache_key: Vec<(u64, u64, u64, bool)>,
     is_outdated: bool,
     /// The output versions that updates have replaced, by id. They are kept to report which file changed.
-    replaced: SortedMap<u64, OutputVersion>,
+    replaced: BTreeMap<u64, OutputVersion>,
 }
 
 impl<'q> BatchReader<'q> {

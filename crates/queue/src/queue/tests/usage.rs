@@ -1,6 +1,7 @@
 //! Tests that the usage accounting charges each attempt exactly once, also across crashes.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_wire::accounting::AccountKind;
 use mutirao_wire::guests::GuestView;
@@ -17,7 +18,7 @@ struct MeteredQueue {
     harness: QueueHarness,
     history: History,
     boot: u32,
-    log: SortedMap<JobNumber, (JobSpec, StoredState, Time)>,
+    log: BTreeMap<JobNumber, (JobSpec, StoredState, Time)>,
     unwritten: Vec<JobWrite>,
     snapshot: Option<StoredUsage>,
 }
@@ -27,7 +28,7 @@ impl MeteredQueue {
         let harness = QueueHarness::durable();
         let history = History::default();
         let mut new =
-            MeteredQueue { harness, history, boot: 0, log: SortedMap::new(), unwritten: Vec::new(), snapshot: None };
+            MeteredQueue { harness, history, boot: 0, log: BTreeMap::new(), unwritten: Vec::new(), snapshot: None };
         new.crash(Duration::ZERO);
         new
     }

@@ -115,7 +115,7 @@ fn a_thousand_tiny_batches_are_each_reported_once_in_a_few_events() {
         ..Observation::default()
     });
     let names = Vec::from_iter(trial.log.iter().flat_map(|line| line.split(' ').skip(2)));
-    assert_eq!((trial.log.len(), names.len(), SortedSet::from_iter(names.clone()).len()), (6, 1000, 1000));
+    assert_eq!((trial.log.len(), names.len(), BTreeSet::from_iter(names.clone()).len()), (6, 1000, 1000));
 }
 
 #[test]

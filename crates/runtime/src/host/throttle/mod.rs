@@ -3,6 +3,7 @@
 
 mod rules;
 
+use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::thread;
 use std::time::Duration;
@@ -10,7 +11,6 @@ use std::time::Duration;
 use mutirao_core::Input;
 use mutirao_process::tree::ProcessTree;
 use mutirao_service::Report;
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::RunId;
 use mutirao_wire::Attempt;
 use mutirao_wire::guests::starvation_report;
@@ -27,7 +27,7 @@ const TRIAL_TIME: Duration = Duration::from_millis(200);
 const QUIET_CORES: f32 = 0.2;
 
 /// The sandboxed guests whose commands have started.
-pub(super) type SandboxedGuests = SortedMap<RunId, (Attempt, Weak<ProcessTree>)>;
+pub(super) type SandboxedGuests = BTreeMap<RunId, (Attempt, Weak<ProcessTree>)>;
 
 #[derive(Default)]
 pub(super) struct GuestThrottle {
@@ -35,8 +35,8 @@ pub(super) struct GuestThrottle {
     /// The counters at the last sample: of the cores, of this worker with its jobs, and of each guest.
     reading: Option<CpuReading>,
     own_cpu: Duration,
-    guest_cpu: SortedMap<RunId, Duration>,
-    suspended: SortedMap<RunId, Weak<ProcessTree>>,
+    guest_cpu: BTreeMap<RunId, Duration>,
+    suspended: BTreeMap<RunId, Weak<ProcessTree>>,
 }
 
 impl GuestThrottle {

@@ -6,7 +6,8 @@
 //! priority does not protect the owner, a *trial* measures this: all guests are paused briefly, and then share the
 //! capacity that stayed idle.
 
-use mutirao_sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use mutirao_state_machine::RunId;
 
 /// CPU usage below this many cores is treated as none.
@@ -78,7 +79,7 @@ impl GuestCpuState {
 #[derive(Default)]
 pub(super) struct ThrottleRules {
     /// The guests, oldest first.
-    guests: SortedMap<RunId, GuestCpuState>,
+    guests: BTreeMap<RunId, GuestCpuState>,
     others_before: f32,
     sleeping_before: u32,
     samples_until_trial: u32,

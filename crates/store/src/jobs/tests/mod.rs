@@ -5,9 +5,9 @@ mod faults;
 mod salvage;
 mod store;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{JobEnd, JobNumber, JobSpec, JobWrite, StoredJob, StoredState, WriteSeq};
 use mutirao_wire::{JobStatus, Json, ServerId, ServiceName};
 
@@ -19,7 +19,7 @@ use crate::log::sim_disk::SimLogDisk;
 /// Size limits so small that a short history has several segments and is compacted often.
 const SMALL: JobLogSizes = JobLogSizes { segment: 900, preallocate: 200, step: 300, max_batch: 1 << 20 };
 
-type JobLogModel = SortedMap<JobNumber, (JobSpec, StoredState)>;
+type JobLogModel = BTreeMap<JobNumber, (JobSpec, StoredState)>;
 
 fn master() -> ServerId {
     ServerId::new("3fa9c1d2-0000-4000-8000-000000000000").unwrap()

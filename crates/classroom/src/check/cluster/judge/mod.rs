@@ -9,9 +9,9 @@ mod properties;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 
 use self::properties::{ClusterView, REDIRECT_LOOP};
 use super::bypass::Bypass;
@@ -91,7 +91,7 @@ pub(super) struct Judge {
     /// The index in `story` of the last line before the current fault.
     episode: usize,
     /// Results that no later step changes.
-    results: SortedMap<Property, PropertyResult>,
+    results: BTreeMap<Property, PropertyResult>,
     step_began: Duration,
     last_tick: Duration,
     deadline: Duration,
@@ -104,7 +104,7 @@ pub(super) struct Judge {
     loop_since: Option<Duration>,
     has_redirect: bool,
     /// The first node that has claimed to lead each term of each group, and when.
-    term_leaders: SortedMap<(String, u64), (Node, Duration)>,
+    term_leaders: BTreeMap<(String, u64), (Node, Duration)>,
     split_brain: Option<StoryLine>,
 }
 

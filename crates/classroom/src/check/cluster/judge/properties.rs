@@ -2,9 +2,9 @@
 //!
 //! Only the live nodes on the majority's side are judged. A minority may elect a leader, wait, or keep the old one.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
 
 use super::super::probe::{AnswerContent, ElectionView, ProbeAnswer, ProbedTask};
 use super::super::schedule::Conditions;
@@ -15,7 +15,7 @@ use super::super::{Node, Text};
 pub(super) struct ClusterView {
     pub(super) size: usize,
     pub(super) conditions: Conditions,
-    pub(super) answers: SortedMap<(ProbedTask, Node), ProbeAnswer>,
+    pub(super) answers: BTreeMap<(ProbedTask, Node), ProbeAnswer>,
     /// Whether any follower has ever given a `LEADER_ADDRESS`. If so, one that gives none knows no leader.
     pub(super) followers_name_leader: bool,
 }

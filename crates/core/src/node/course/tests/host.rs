@@ -1,13 +1,12 @@
 //! A test host that runs a node in virtual time and exchanges raw bytes with it. Disk writes complete instantly unless
 //! a test stalls them.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::node::{Input, Node};
 use mutirao_loans::course::{CourseSettings, HEARTBEAT_INTERVAL};
 use mutirao_loans::whole::LoanConfig;
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine as core;
 use mutirao_state_machine::course_state::CourseState;
 use mutirao_state_machine::{Config, Identity, LinkId, LoadConfig, Outcome, Output, WorkerConfig, WriteSeq};
@@ -38,9 +37,9 @@ pub(super) struct ReplayHost<'a> {
     /// The lines sent by the node that the test has not consumed yet.
     pub(super) sent: Vec<SentLine>,
     /// The addresses that have refused a connection from the node.
-    pub(super) refused: SortedSet<String>,
+    pub(super) refused: BTreeSet<String>,
     /// The open connections. Outbound ones include the remote address.
-    pub(super) links: SortedMap<LinkId, (Session, Option<Address>)>,
+    pub(super) links: BTreeMap<LinkId, (Session, Option<Address>)>,
     /// Whether disk writes are stalled.
     pub(super) is_stalled: bool,
     /// The ticket of the most recent stalled job write.
@@ -48,7 +47,7 @@ pub(super) struct ReplayHost<'a> {
     accepted: u64,
     task: Option<Box<core::Run>>,
     /// Every line so far, by its `message_id`.
-    lines: SortedMap<String, String>,
+    lines: BTreeMap<String, String>,
 }
 
 impl<'a> ReplayHost<'a> {

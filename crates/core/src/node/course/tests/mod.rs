@@ -9,7 +9,8 @@ mod omitted;
 mod recording;
 mod replay;
 
-use mutirao_sorted::SortedSet;
+use std::collections::BTreeSet;
+
 use recording::{RunEvent, kind, runs};
 use replay::RunReplay;
 
@@ -83,7 +84,7 @@ fn a_node_can_replace_every_participant_in_both_recordings() {
     let mut participants = 0;
     let mut compared = 0;
     let mut unexpected = Vec::new();
-    let mut unused: SortedSet<_> = EXPECTED_DIFFERENCES.iter().collect();
+    let mut unused: BTreeSet<_> = EXPECTED_DIFFERENCES.iter().collect();
     for run in runs() {
         for participant in run.participants() {
             let replay = RunReplay::play(&run, participant, is_common);

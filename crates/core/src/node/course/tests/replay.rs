@@ -1,9 +1,9 @@
 //! Replays a recorded run with a node in place of one of the recorded programs, and lists where the node's messages
 //! differ from that program's.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use serde_json::Value;
@@ -30,12 +30,12 @@ pub(super) struct RunReplay<'a> {
     pub(super) participant: &'a str,
     pub(super) omitted: OmittedTraffic,
     /// Maps recorded ids to the corresponding ids in this replay.
-    pub(super) ids: SortedMap<String, String>,
+    pub(super) ids: BTreeMap<String, String>,
     /// How many recorded `request_help` messages from this participant are still to come.
     pub(super) help_left: usize,
     pub(super) compared: usize,
-    pub(super) differences: SortedSet<String>,
-    links: SortedMap<u64, LinkId>,
+    pub(super) differences: BTreeSet<String>,
+    links: BTreeMap<u64, LinkId>,
     last_help: Time,
 }
 
