@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, thread};
 
-
 use super::{Secret, SecretError, SecretKey};
 
 /// The interval for polling the files. A change is applied once two polls agree, since a file may be half written.

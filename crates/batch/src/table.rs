@@ -5,8 +5,8 @@
 //!
 //! A *run* is one submission of jobs by `node each` or `node submit --file`.
 
-use std::collections::BTreeMap;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::io::{self, Cursor, Write};
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Queries all masters of the cluster concurrently, and merges their lists of jobs, in which a replicated job counts
 //! once. The connected master is listed first. A query fails only if no master answers.
 
-use std::collections::BTreeMap;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_wire::{Address, Body, ErrorCode, HelloAnswer, JobId, JobRecord, JobStatus, RecordsQuery};

@@ -1,7 +1,7 @@
 //! Merges the masters' reports into one [`ClusterState`]. The peer registry alone decides which masters are alive.
 
-use std::collections::BTreeMap;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_wire::facts::Facts;

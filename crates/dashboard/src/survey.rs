@@ -5,7 +5,7 @@
 //! never makes a master appear unresponsive. Apps and shared values are only requested from the local node, because the
 //! answer about apps waits for a majority and would delay the heartbeats on a link to another master.
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use mutirao_wire::apps::{AppView, AppsQuery};

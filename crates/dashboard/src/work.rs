@@ -1,8 +1,8 @@
 //! Adds summaries of the apps, tags, schedules, batches and queues to a [`ClusterState`]. The dashboard page fetches
 //! the details itself.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mutirao_conventions::batch_names::{full_name, short_name};

@@ -107,8 +107,8 @@ mod tests {
     use std::io::{BufRead, Write};
     use std::sync::{Arc, Mutex};
 
-    use std::collections::BTreeSet;
     use mutirao_testing::scripted::peer;
+    use std::collections::BTreeSet;
 
     use super::*;
 

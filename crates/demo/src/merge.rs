@@ -29,8 +29,8 @@ impl<T> ReorderBuffer<T> {
 
     /// Removes the next item whose delay has elapsed.
     pub(super) fn pop_due(&mut self, now: u64) -> Option<(u64, T)> {
-        let ((at, ..), item) = self.waiting.pop_first_if(|(at, ..), _| *at + WINDOW_MS <= now)?;
-        Some((at, item))
+        let ((at, ..), _) = self.waiting.first_key_value()?;
+        if *at + WINDOW_MS <= now { self.pop_any() } else { None }
     }
 
     /// Removes the next item without waiting for its delay. Use it once no more items can arrive.

@@ -9,7 +9,7 @@
 //! The benchmark in `node demo` submits the jobs twice. The first round is `LOCAL`, and measures the baseline time
 //! without borrowing.
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};

@@ -7,7 +7,7 @@
 //! cannot reach other clients' jobs. All jobs go to one queue, where a restarted master finds those whose results it
 //! has yet to publish.
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use mutirao_auth::{Rights, forbidden};
@@ -279,10 +279,11 @@ impl MqttJobs {
         // incoming messages is nearly full, to avoid a deadlock: a full buffer stops reading from the broker, and the
         // outbox cannot send more without reading the broker's confirmations.
         let is_nearly_full = self.is_nearly_full();
-        while let Some((number, first)) = self.submitting.pop_first_if(|number, first| {
-            first.job.is_none()
-                && (is_nearly_full || self.refusals.get(number).is_none_or(|count| outbox.has_sent(*count)))
-        }) {
+        while let Some(entry) = self.submitting.first_entry()
+            && entry.get().job.is_none()
+            && (is_nearly_full || self.refusals.get(entry.key()).is_none_or(|count| outbox.has_sent(*count)))
+        {
+            let (number, first) = entry.remove_entry();
             self.refusals.remove(&number);
             outbox.acknowledge(first.ack);
         }

@@ -5,7 +5,7 @@
 //! distinguish the last case from an outage, unconfirmed messages become *suspects* and are resent one at a time.
 //! Refused messages wait in [`RefusedMessages`].
 
-use std::collections::{VecDeque, BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use mutirao_wire as wire;

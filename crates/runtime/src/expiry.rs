@@ -1,7 +1,7 @@
 //! Exports the expiry times of tokens and certificates as metrics.
 
-use std::collections::HashSet;
 use std::cmp::Reverse;
+use std::collections::HashSet;
 
 use mutirao_conventions::expiry::{ExpiryUrgency, urgency};
 use mutirao_os::wall_clock;

@@ -82,7 +82,7 @@ impl Scheduler {
         queue: &mut Queue,
         attempt: &Attempt,
         worker: &ServerId,
-        (outcome, cause): (Outcome, Cause),
+        outcome: Outcome,
         now: Time,
     ) -> FinishResult {
         self.sync(queue);
@@ -109,9 +109,9 @@ impl Scheduler {
             }
         }
         if job.is_run_by(attempt.attempt, worker) {
-            self.constraints.workloads.record_memory_usage(queue, number, &outcome, cause);
+            self.constraints.workloads.record_memory_usage(queue, number, &outcome);
         }
-        let finish = queue.finish(number, attempt, worker, outcome, cause, now);
+        let finish = queue.finish(number, attempt, worker, outcome, now);
         if !cleared.is_empty() {
             self.blame_jobs(queue, class.workload(), &cleared, now);
         }
@@ -124,7 +124,7 @@ impl Scheduler {
         queue: &mut Queue,
         attempt: &Attempt,
         site: &FailureSite<'_>,
-        report: (Outcome, Cause),
+        outcome: Outcome,
         others: &AlternativeWorkers,
         now: Time,
     ) -> FinishResult {
@@ -134,9 +134,8 @@ impl Scheduler {
         }
         let nth = attempt.attempt;
         let found = queue.number(&attempt.job_id).and_then(|number| Some((number, queue.job(number)?)));
-        let (Some((number, job)), &(Outcome::Failed { ref detail, ref result, retry }, cause)) = (found, &report)
-        else {
-            return self.finish(queue, attempt, site.worker, report, now);
+        let (Some((number, job)), &Outcome::Failed { ref detail, ref result, retry, cause }) = (found, &outcome) else {
+            return self.finish(queue, attempt, site.worker, outcome, now);
         };
         let earlier = job.retry_history().and_then(|history| history.undecided.as_ref());
         if !job.is_run_by(nth, site.worker) {
@@ -146,7 +145,7 @@ impl Scheduler {
             return if is_repeated || job.preemptions().count > 0 {
                 FinishResult::Late
             } else {
-                self.finish(queue, attempt, site.worker, report, now)
+                self.finish(queue, attempt, site.worker, outcome, now)
             };
         }
         let class = job.class();
@@ -157,7 +156,7 @@ impl Scheduler {
                 self.constraints.workloads[class].may_start_elsewhere(queue, job, cause, others, now)
         {
             if !may_move {
-                return self.finish(queue, attempt, site.worker, report, now);
+                return self.finish(queue, attempt, site.worker, outcome, now);
             }
             let detail = if cause == Cause::SetupFailed { &error } else { detail };
             self.on_worker_unfit(queue, attempt, site, cause, detail, now);
@@ -213,7 +212,7 @@ impl Scheduler {
         if is_borrowed && may_retry && is_command && cause == Cause::Sandboxed && self.can_run_locally(class, others) {
             return retry_in(queue, number, PlacementScope::LocalOnly, site.describe(&error), now);
         }
-        let finish = self.finish(queue, attempt, site.worker, report, now);
+        let finish = self.finish(queue, attempt, site.worker, outcome, now);
         if is_borrowed {
             self.keep_last_attempt_local(queue, number, others);
         }

@@ -38,7 +38,7 @@ impl StridePasses {
     fn advance(&mut self, name: &str, slots: u32, weight: u64) -> bool {
         let known = self.next.len();
         self.floor = self.floor.max(self.get(name));
-        *self.next.get_or_default(name) = self.floor + UNIT * UNIT * u64::from(slots) / weight;
+        *self.next.entry(name.to_owned()).or_default() = self.floor + UNIT * UNIT * u64::from(slots) / weight;
         self.next.len() > known
     }
 }
@@ -246,7 +246,7 @@ impl FairShare {
             self.users.next.retain(|name, _| shares.slots_of(name) > 0 || waits(name));
             self.queues.retain(|name, _| self.users.next.contains_key(name));
         }
-        let passes = self.queues.get_or_default(user);
+        let passes = self.queues.entry(user.to_owned()).or_default();
         if passes.advance(name_of(queue), slots, weight_of(jobs, queue)) && passes.next.len() > 2 * shares.queue_count()
         {
             passes.next.retain(|name, _| QueueName::new(name.as_str()).is_none_or(|name| shares.has_jobs(&name)));

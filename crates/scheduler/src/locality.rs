@@ -7,7 +7,7 @@
 //! The scheduler cannot read file listings, so it asks the event loop for the inputs of upcoming jobs, once some
 //! worker has cached a large file. All state here is a bounded in-memory hint; a wrong hint only costs a transfer.
 
-use std::collections::{VecDeque, BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use mutirao_farm::farm::WorkerKey;

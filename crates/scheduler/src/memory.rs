@@ -88,17 +88,11 @@ fn running_on(queue: &Queue, class: JobClassId, worker: &ServerId) -> impl Itera
 impl Workloads {
     /// Updates the memory estimates from the outcome of a job's running attempt, before the queue records it.
     #[inline]
-    pub(crate) fn record_memory_usage(
-        &mut self,
-        queue: &mut Queue,
-        number: JobNumber,
-        outcome: &Outcome,
-        cause: Cause,
-    ) {
+    pub(crate) fn record_memory_usage(&mut self, queue: &mut Queue, number: JobNumber, outcome: &Outcome) {
         let (Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. }) = outcome else { return };
         let peak =
             ResourceUsage::from_result(result).map(|usage| usage.peak_memory.min(mutirao_wire::needs::MAX_MEMORY));
-        if cause == Cause::OutOfMemory {
+        if outcome.cause() == Cause::OutOfMemory {
             return self.record_oom_kill(queue, number, peak.unwrap_or(0));
         }
         if let Some(peak) = peak

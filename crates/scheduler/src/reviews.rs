@@ -131,11 +131,11 @@ impl Scheduler {
         for number in queue.ready().most_urgent(workload.class(PlacementScope::AfterFailure), usize::MAX) {
             let undecided =
                 queue.job(number).and_then(Job::undecided).filter(|it| workers.contains(&Site::of_failure(it)));
-            if let Some(UndecidedFailure { attempt, worker, cause, .. }) = undecided.cloned()
+            if let Some(UndecidedFailure { attempt, worker, .. }) = undecided.cloned()
                 && let Some(outcome) = queue.resume_undecided(number, now)
             {
                 let attempt = Attempt { job_id: queue.id(number), attempt };
-                self.finish(queue, &attempt, &worker, (outcome, cause), now);
+                self.finish(queue, &attempt, &worker, outcome, now);
             }
         }
     }

@@ -8,7 +8,7 @@
 //! A policy that should prevent even a successor belongs in `would_inherit`. The modules `successors` of `queue`,
 //! `farm`, `loans` and `worker` follow such a job until it starts.
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use mutirao_farm::farm::{Farm, FarmWorker, SuccessorOrigin};

@@ -97,9 +97,8 @@ impl Bench {
             Body::Submit(job) => _ = self.queue.submit_with(job.submit.clone(), job.stated_options(), now).unwrap(),
             Body::Cancel(cancel) => self.queue.cancel(self.queue.find(&cancel.job).unwrap(), now).unwrap(),
             Body::WorkerStatus(status) => {
-                let cause = status.cause.unwrap_or_default();
-                let finished = self.farm.on_status(reply, *status, cause, now).unwrap();
-                self.record(finished, cause);
+                let finished = self.farm.on_status(reply, *status, now).unwrap();
+                self.record(finished);
             }
             other => panic!("{other:?}"),
         }
@@ -107,19 +106,18 @@ impl Bench {
         self.farm.reindex_dirty();
     }
 
-    fn record(&mut self, FinishedAttempt { attempt, outcome, ack }: FinishedAttempt, cause: Cause) {
+    fn record(&mut self, FinishedAttempt { attempt, outcome, ack }: FinishedAttempt) {
+        let cause = outcome.cause();
         let Bench { scheduler, queue, farm, now, .. } = self;
         let site = FailureSite { worker: &ack.worker, name: ack.worker.to_string(), lender: None, gpu: None };
         let class = queue.job_running(&attempt).unwrap().1.class();
         let others = scheduler.matcher(queue, farm).alternatives(class, || false);
         match &outcome {
-            Outcome::Ok(_) => _ = scheduler.finish(queue, &attempt, site.worker, (outcome, cause), *now),
+            Outcome::Ok(_) => _ = scheduler.finish(queue, &attempt, site.worker, outcome, *now),
             Outcome::Failed { detail, .. } if cause == Cause::DiskFull => {
                 scheduler.on_worker_unfit(queue, &attempt, &site, cause, detail, *now)
             }
-            Outcome::Failed { .. } => {
-                _ = scheduler.on_attempt_failed(queue, &attempt, &site, (outcome, cause), &others, *now)
-            }
+            Outcome::Failed { .. } => _ = scheduler.on_attempt_failed(queue, &attempt, &site, outcome, &others, *now),
         }
     }
 

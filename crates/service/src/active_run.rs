@@ -137,6 +137,7 @@ struct SetupTime {
 
 #[derive(Default)]
 struct ActiveRunState {
+    cause: Cause,
     stop: Option<RunStopReason>,
     /// When the run will be killed, if it has been asked to stop.
     kill_at: Option<Instant>,
@@ -269,7 +270,10 @@ impl ActiveRun {
     /// Checks that the command may still start. Fails if the job has moved to another worker during its setup.
     pub(super) fn check_start(&self) -> Result<(), Failure> {
         let permit = self.workspace.as_ref().and_then(|workspace| workspace.start_check.get());
-        permit.map_or(Ok(()), |permit| (*permit.0)())
+        permit.map_or(Ok(()), |permit| (*permit.0)()).map_err(|(failure, cause)| {
+            self.set_cause(cause);
+            failure
+        })
     }
 
     pub(super) fn files(&self) -> Option<&JobFiles> {
@@ -528,9 +532,13 @@ impl ActiveRun {
         state.has_stop_handler || state.thread != ThreadState::NotOnThread
     }
 
-    /// Reports the cause of the failure with which this run is about to end.
-    pub(super) fn report_cause(&self, cause: Cause) {
-        self.report.failure_cause(self.run.run, cause);
+    /// Records the cause of the failure with which this run is about to end. The last call wins.
+    pub(super) fn set_cause(&self, cause: Cause) {
+        self.state().cause = cause;
+    }
+
+    pub(super) fn cause(&self) -> Cause {
+        self.state().cause
     }
 
     /// The failure of a stopped run.
@@ -558,7 +566,7 @@ impl ActiveRun {
     pub(super) fn with_stop_reason(&self, outcome: Outcome) -> Outcome {
         match (outcome, self.stop_reason()) {
             (Outcome::Failed { retry: true, result, .. }, Some(why)) => {
-                Outcome::Failed { detail: self.stop_failure(why).detail, result, retry: true }
+                Outcome::Failed { detail: self.stop_failure(why).detail, result, retry: true, cause: Cause::Other }
             }
             (outcome, _) => outcome,
         }

@@ -287,7 +287,7 @@ pub(super) fn submit_to_pool(runs: &Arc<RunTable>, running: Arc<ActiveRun>, serv
         }
     };
     if let Err(reason) = runs.pool.run(Box::new(job)) {
-        unstarted.report_cause(mutirao_wire::cause::Cause::HandedBack);
+        unstarted.set_cause(mutirao_wire::cause::Cause::HandedBack);
         // A process may have the job already.
         unstarted.stop(RunStopReason::Stopped, Instant::now());
         runs.finish(id, Failure::broken(reason).into());

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use mutirao_conventions::time_limits::max_stop_time;
 use mutirao_wire::Json;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::checkpoint::UnsavedOutput;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::OUTPUT_FILE;
@@ -109,7 +110,7 @@ pub struct Workspace {
     #[doc(hidden)]
     pub ready_setup: Option<u64>,
     /// Asks the master whether the command may still start.
-    pub(super) start_check: OnceLock<MasterCallback<Result<(), crate::Failure>>>,
+    pub(super) start_check: OnceLock<MasterCallback<Result<(), (crate::Failure, Cause)>>>,
     pub(super) variables: OnceLock<MasterCallback<io::Result<InheritedVariables>>>,
     /// `grace` is the time from TERM to KILL. `time_to_stop` is the total time from the stop request to KILL.
     pub(super) grace: Duration,
@@ -177,7 +178,7 @@ impl Workspace {
 
     /// Sets a check that runs after the setup and must succeed for the command to start.
     #[doc(hidden)]
-    pub fn set_start_check(&self, check: impl Fn() -> Result<(), crate::Failure> + Send + Sync + 'static) {
+    pub fn set_start_check(&self, check: impl Fn() -> Result<(), (crate::Failure, Cause)> + Send + Sync + 'static) {
         self.start_check.get_or_init(|| MasterCallback(AssertUnwindSafe(Box::new(check))));
     }
 

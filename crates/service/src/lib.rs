@@ -181,7 +181,7 @@ impl Failure {
 impl From<Failure> for Outcome {
     fn from(failure: Failure) -> Outcome {
         let result = failure.result.map(|result| Json::of(&result));
-        Outcome::Failed { detail: failure.detail, result, retry: failure.retry }
+        Outcome::Failed { detail: failure.detail, result, retry: failure.retry, cause: Cause::Other }
     }
 }
 
@@ -199,10 +199,6 @@ pub trait Report: Send + Sync + 'static {
     /// Reports a job's output so far. The master keeps it in case the job gets no other result.
     #[doc(hidden)]
     fn progress(&self, _progress: AttemptProgress) {}
-
-    /// Reports the cause of a run's imminent failure, for which the published [`Outcome`] has no field.
-    #[doc(hidden)]
-    fn failure_cause(&self, _run: RunId, _cause: Cause) {}
 
     /// Makes a nested call to another service on behalf of a run. `answer` must be called once, from any thread.
     #[doc(hidden)]
@@ -297,10 +293,10 @@ fn enforce_result_limit(outcome: Outcome) -> Outcome {
         Outcome::Ok(result) if too_long(&result) => {
             let bytes = result.as_str().len();
             let detail = format!("the result has {bytes} bytes; at most {MAX_JSON_BYTES} are allowed");
-            Outcome::Failed { detail, result: None, retry: false }
+            Outcome::Failed { detail, result: None, retry: false, cause: Cause::Other }
         }
-        Outcome::Failed { detail, result: Some(result), retry } if too_long(&result) => {
-            Outcome::Failed { detail, result: None, retry }
+        Outcome::Failed { detail, result: Some(result), retry, cause } if too_long(&result) => {
+            Outcome::Failed { detail, result: None, retry, cause }
         }
         other => other,
     }
@@ -316,7 +312,7 @@ mod tests {
     fn a_result_that_does_not_fit_a_line_is_a_failure_and_one_that_just_fits_is_not() {
         let of = |length| Outcome::Ok(Json::string(&"x".repeat(length - 2)));
         assert_eq!(enforce_result_limit(of(MAX_JSON_BYTES)), of(MAX_JSON_BYTES));
-        let Outcome::Failed { detail, result: None, retry: false } = enforce_result_limit(of(MAX_JSON_BYTES + 1))
+        let Outcome::Failed { detail, result: None, retry: false, .. } = enforce_result_limit(of(MAX_JSON_BYTES + 1))
         else {
             panic!("a result that is too long went through");
         };

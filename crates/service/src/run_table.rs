@@ -132,6 +132,7 @@ impl RunTable {
         state.alarms.remove(&(entry.alarm, run));
         drop(state);
         entry.running.end();
+        let outcome = outcome.because(entry.running.cause());
         entry.running.fill_cache(&outcome);
         // Skip the size limit for a job with files, whose long result becomes an output file.
         if entry.running.files().is_some() {

@@ -8,7 +8,7 @@
 //!               └──── crash ─────┴────> lost, except the beginning of the batch being written
 //! ```
 
-use std::collections::{VecDeque, BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use mutirao_core::Input;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_state_machine::{Outcome, Run, RunId};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::course::Range;
 use mutirao_wire::{Attempt, Json};
 
@@ -55,7 +56,7 @@ impl SimExecutor {
         }
         let duration = run.params.value()["MICROS"].as_u64().map_or(duration, Duration::from_micros);
         let outcome = if duration > run.timeout {
-            Outcome::Failed { detail: "its time is up".to_owned(), result: None, retry: true }
+            Outcome::Failed { detail: "its time is up".to_owned(), result: None, retry: true, cause: Cause::Other }
         } else if !rng.chance(plan.failure_percent) {
             Outcome::Ok(result)
         } else {
@@ -64,6 +65,7 @@ impl SimExecutor {
                 detail: format!("failed, {}", computed.serial),
                 result: (!retry).then_some(result),
                 retry,
+                cause: Cause::Other,
             }
         };
         let running = SimRun { attempt: run.attempt.clone(), computed, outcome: Some(outcome), stopped: false };
@@ -74,7 +76,8 @@ impl SimExecutor {
     /// Makes a run fail like a command that exits with an error.
     pub(super) fn fail(&mut self, run: RunId, detail: &str) {
         if let Some(running) = self.runs.get_mut(&run) {
-            running.outcome = Some(Outcome::Failed { detail: detail.to_owned(), result: None, retry: false });
+            running.outcome =
+                Some(Outcome::Failed { detail: detail.to_owned(), result: None, retry: false, cause: Cause::Other });
         }
     }
 
@@ -84,7 +87,7 @@ impl SimExecutor {
         running.stopped = true;
         if !rng.chance(20) {
             let detail = "it was stopped".to_owned();
-            running.outcome = Some(Outcome::Failed { detail, result: None, retry: true });
+            running.outcome = Some(Outcome::Failed { detail, result: None, retry: true, cause: Cause::Other });
         }
         Some(rng.duration(Duration::ZERO, MAX_STOP_TIME))
     }

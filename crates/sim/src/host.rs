@@ -304,8 +304,9 @@ impl NativeHost {
                 // effect.
                 Some(Decoded::Ignored { why, line, refusal }) => {
                     let entry = self.links.get_mut(&link);
-                    let seq =
-                        entry.zip(refusal.as_deref()).and_then(|(entry, refusal)| entry.session.number_request(refusal));
+                    let seq = entry
+                        .zip(refusal.as_deref())
+                        .and_then(|(entry, refusal)| entry.session.number_request(refusal));
                     self.handle_input(Input::Ignored { link, seq, why, line, refusal }, context);
                 }
                 Some(Decoded::Close(_)) => self.disconnect(link, "closed by the edge", context),

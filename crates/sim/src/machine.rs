@@ -1,6 +1,6 @@
 //! Simulated machines, and the code that starts their programs.
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use mutirao_core::{Core, CoreView, Input, Startup};

@@ -5,7 +5,7 @@
 //! machine resets its connections; if the reset is lost in a cut, the peer only notices when it sends. A connection may
 //! also die silently, as when a router drops its state: nothing arrives any more, and neither side is notified.
 
-use std::collections::{VecDeque, BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use mutirao_wire::time::Time;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use mutirao_core::Input;
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::{LinkId, Outcome, Output, RunId};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::{JobStatus, Json, decode};
 use serde_json::json;
 
@@ -132,7 +133,7 @@ impl OutageLab {
                 } else if let Output::StopRun { run } = command {
                     self.finish_run(
                         (host, run),
-                        Outcome::Failed { detail: "stopped".into(), result: None, retry: true },
+                        Outcome::Failed { detail: "stopped".into(), result: None, retry: true, cause: Cause::Other },
                     );
                 }
             }

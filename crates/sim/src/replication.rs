@@ -284,9 +284,8 @@ impl ReplicationClient {
     }
 
     fn unconfirmed(&self) -> impl Iterator<Item = usize> {
-        let agrees = |ends: &BTreeMap<HostId, Value>| {
-            ends.values().any(|one| ends.values().filter(|it| *it == one).count() > 1)
-        };
+        let agrees =
+            |ends: &BTreeMap<HostId, Value>| ends.values().any(|one| ends.values().filter(|it| *it == one).count() > 1);
         (0..self.jobs.len()).filter(move |nth| !agrees(&self.jobs[*nth].1))
     }
 }

@@ -10,7 +10,6 @@ use std::process::{Command, ExitStatus};
 use std::thread;
 use std::time::{Duration, Instant};
 
-
 use crate::options::{SbatchOptions, parse_time_limit};
 use crate::planner::{AllocationId, AllocationPhase, SqueueRow};
 

@@ -35,6 +35,7 @@ use std::time::Duration;
 
 pub use config::{Config, ConfigError, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
 pub use contract::{Effect, Outbox, StateMachine, Timer};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::{Attempt, Json, Permille, ServerId, ServiceName, Watch, WorkerView};
 pub use output::{FilePush, Output};
 pub use record::{
@@ -151,7 +152,27 @@ pub enum Outcome {
         result: Option<Json>,
         /// Whether another attempt may succeed.
         retry: bool,
+        /// The code for `detail`.
+        cause: Cause,
     },
+}
+
+impl Outcome {
+    /// The code of a failure, and [`Cause::Other`] for a success.
+    pub fn cause(&self) -> Cause {
+        match self {
+            Outcome::Ok(_) => Cause::Other,
+            Outcome::Failed { cause, .. } => *cause,
+        }
+    }
+
+    /// Gives a failure this code. A success stays as it is.
+    pub fn because(mut self, code: Cause) -> Outcome {
+        if let Outcome::Failed { cause, .. } = &mut self {
+            *cause = code;
+        }
+        self
+    }
 }
 
 /// The severity of a log line.

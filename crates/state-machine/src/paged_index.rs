@@ -82,8 +82,8 @@ impl PagedIndex {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use proptest::prelude::*;
+    use std::collections::BTreeMap;
 
     use super::*;
 

@@ -2,8 +2,7 @@
 //!
 //! The buffer is bounded, because the executor lets a run print at most 256 KiB beyond the acknowledged output.
 
-
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 
 use mutirao_wire::{Attempt, JobOutput, OutputTaken};
 

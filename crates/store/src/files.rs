@@ -10,7 +10,7 @@
 //! With encryption, each of the three names is replaced by a keyed hash, and the real names are stored inside the file;
 //! see `encryption::content`.
 
-use std::collections::{BTreeSet, BTreeMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, ErrorKind, Read, Seek};
 use std::path::{Path, PathBuf};

@@ -10,7 +10,6 @@ use mutirao_files::link::disconnect_error;
 use mutirao_service::Workspace;
 use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
 use mutirao_transport::Certificates;
-use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Attempt};
 
@@ -63,9 +62,6 @@ pub type TransferHandler = Box<dyn FnOnce(&mut Transfers<'_>) -> Box<dyn FnOnce(
 pub trait TransferMailbox: Send + Sync {
     /// Schedules a handler.
     fn post(&self, handler: TransferHandler);
-
-    /// Tells the core the cause of a run's imminent failure.
-    fn report_cause(&self, run: RunId, cause: Cause);
 
     /// Makes the loop call [`TransferState::remove_run`], and pass its result to the core after all of the run's
     /// printed output.

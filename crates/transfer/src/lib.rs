@@ -63,7 +63,7 @@ mod transfer_token;
 mod variables;
 mod worker;
 
-use std::collections::{HashSet, VecDeque, BTreeMap};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

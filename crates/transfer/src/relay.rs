@@ -9,8 +9,8 @@
 //! port is enough. If that is the borrower, it *parks* links at the lender and serves them. Each lab also keeps its own
 //! certificate authority, and an input crosses between labs once.
 
-use std::collections::BTreeMap;
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

@@ -5,7 +5,7 @@
 //! no job uses yet. A *displaced* result is one that an update has removed from its batch, and that a later update may
 //! restore.
 
-use std::collections::{HashSet, BTreeMap};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, mem};

@@ -13,7 +13,7 @@
 //! A stopped run is removed immediately. Run ids are never reused, so the executor's later report of its end is simply
 //! ignored.
 
-use std::collections::{VecDeque, BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -124,8 +124,6 @@ pub(super) struct WorkerJobs {
     delivering: BTreeSet<RunId>,
     /// The runs that are guests (other masters' jobs). A stopped guest keeps its entry until it has ended.
     pub(super) guests: BTreeMap<RunId, GuestKind>,
-    /// The failure causes of runs whose end has not been reported yet.
-    pub(super) causes: BTreeMap<RunId, Cause>,
     calls: BTreeMap<RunId, RunningCall>,
     task: Option<HeldAttempt>,
     pub(super) reservations: ResourceReservations,
@@ -153,7 +151,6 @@ impl WorkerJobs {
             runs: BTreeMap::new(),
             delivering: BTreeSet::new(),
             guests: BTreeMap::new(),
-            causes: BTreeMap::new(),
             calls: BTreeMap::new(),
             task: None,
             reservations: ResourceReservations::default(),
@@ -273,20 +270,19 @@ impl WorkerJobs {
 
     /// Handles the end of a run.
     pub(super) fn finished(&mut self, run: RunId, outcome: Outcome) -> RunEndAction {
-        let cause = self.causes.remove(&run).unwrap_or_default();
         self.delivering.remove(&run);
         self.reservations.end(run);
         self.guests.remove(&run);
         if let Some(attempt) = self.runs.remove(&run) {
-            let status = Box::new(self.status(Some(attempt.clone()), outcome, cause));
+            let status = Box::new(self.status(Some(attempt.clone()), outcome));
             self.held.insert(attempt, HeldAttempt::Done(status.clone()));
             return RunEndAction::Job(status);
         }
         if let Some(RunningCall { link, attempt }) = self.calls.remove(&run) {
-            return RunEndAction::Call(link, Box::new(self.status(attempt, outcome, cause)));
+            return RunEndAction::Call(link, Box::new(self.status(attempt, outcome)));
         }
         if self.task == Some(HeldAttempt::Running(run)) {
-            self.task = Some(HeldAttempt::Done(Box::new(self.status(None, outcome, cause))));
+            self.task = Some(HeldAttempt::Done(Box::new(self.status(None, outcome))));
             return RunEndAction::Task;
         }
         RunEndAction::Nothing
@@ -436,7 +432,7 @@ impl WorkerJobs {
 
     /// Builds a retryable failure status for refused or abandoned work. `attempt` is `None` for a third-party task.
     pub(super) fn refusal(&self, attempt: Option<Attempt>, cause: Cause, why: &str) -> Box<RunReport> {
-        Box::new(self.status(attempt, Outcome::Failed { detail: why.to_owned(), result: None, retry: true }, cause))
+        Box::new(self.status(attempt, Outcome::Failed { detail: why.to_owned(), result: None, retry: true, cause }))
     }
 
     /// How many attempts, calls and tasks are running.
@@ -514,7 +510,8 @@ impl WorkerJobs {
 
     /// The status for an outcome. A result that is too long becomes a failure without a retry, because a retry would
     /// fail, too.
-    fn status(&self, attempt: Option<Attempt>, outcome: Outcome, cause: Cause) -> RunReport {
+    fn status(&self, attempt: Option<Attempt>, outcome: Outcome) -> RunReport {
+        let cause = outcome.cause();
         let too_long = |json: &Json| json.as_str().len() > MAX_JSON_BYTES;
         let (ok, result, detail, retry) = match outcome {
             Outcome::Ok(result) if too_long(&result) => {
@@ -530,7 +527,7 @@ impl WorkerJobs {
                 )
             }
             Outcome::Ok(result) => (true, Some(result), None, false),
-            Outcome::Failed { detail, result, retry } => {
+            Outcome::Failed { detail, result, retry, .. } => {
                 let detail = if detail.chars().count() > MAX_DETAIL { abridge(&detail, MAX_DETAIL) } else { detail };
                 (false, result.filter(|json| !too_long(json)), Some(detail), retry)
             }

@@ -10,13 +10,14 @@
 //! - After each step, times, failure counters and link ids are set to fixed values. This keeps the number of states
 //!   finite.
 
-use std::collections::{VecDeque, BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, Outcome, Output, RunId, StateMachine, WorkerConfig};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Attempt, Body, JobId, JobOrder, JobStop, Json, ServerId, ServiceName, StatusAck, Watch, WorkerAlive,
@@ -211,7 +212,8 @@ impl WorkerModelState {
                 }
                 WorkerEffect::Output(Output::StopRun { run }) => {
                     self.runs.remove(&run).expect("only what runs is stopped, and once");
-                    let outcome = Outcome::Failed { detail: String::new(), result: None, retry: true };
+                    let outcome =
+                        Outcome::Failed { detail: String::new(), result: None, retry: true, cause: Cause::Other };
                     self.worker.finished(run, outcome, NOW);
                 }
                 WorkerEffect::Notice(

@@ -290,13 +290,6 @@ impl WorkerMachine {
         }
     }
 
-    /// Records the cause of a run's failure. Call it before [`WorkerMachine::finished`]; the last call wins.
-    pub fn set_failure_cause(&mut self, run: RunId, cause: Cause) {
-        if self.jobs.is_job(run) {
-            self.jobs.causes.insert(run, cause);
-        }
-    }
-
     /// Handles the end of a run.
     pub fn finished(&mut self, run: RunId, outcome: Outcome, now: Time) {
         if let Some(outcome) = self.confirm(run, outcome, now) {
@@ -307,9 +300,9 @@ impl WorkerMachine {
 
     pub(super) fn report_end(&mut self, run: RunId, mut outcome: Outcome, now: Time) {
         // A shutdown signals the jobs along with their worker, so report the job as handed back rather than failed.
-        if self.is_draining() && self.jobs.causes.get(&run) == Some(&Cause::Terminated) {
-            self.set_failure_cause(run, Cause::HandedBack);
-            outcome = Outcome::Failed { detail: DRAINING.to_owned(), result: None, retry: true };
+        if self.is_draining() && outcome.cause() == Cause::Terminated && self.jobs.is_job(run) {
+            outcome =
+                Outcome::Failed { detail: DRAINING.to_owned(), result: None, retry: true, cause: Cause::HandedBack };
         }
         if let Some(usage) = self.ownership.usage() {
             usage.task_ended(now);

@@ -4,8 +4,7 @@
 //! A waiting successor is not held: it reserves nothing, is not listed in ALIVE, and is forgotten with its link. It is
 //! admitted like any other job when it starts, so it cannot overcommit the worker.
 
-
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 
 use mutirao_state_machine::{LinkId, RunId};
 use mutirao_wire::needs::AttemptNeeds;

@@ -161,7 +161,7 @@ impl WorkerHarness {
     }
 
     fn finish(&mut self, run: RunId, ok: bool) {
-        let failed = || Outcome::Failed { detail: "no".to_owned(), result: None, retry: true };
+        let failed = || Outcome::Failed { detail: "no".to_owned(), result: None, retry: true, cause: Cause::Other };
         let outcome = if ok { Outcome::Ok(Json::null()) } else { failed() };
         self.worker.finished(run, outcome, self.now);
         self.collect();

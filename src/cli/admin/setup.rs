@@ -11,8 +11,8 @@
 //! `DIR/replaced-N`; this never includes the secret, the CA or the configurations. Extra CAs in a machine's `ca.pem`
 //! are kept, and the report lists every other file whose edits are lost.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{env, fs, io};

@@ -1,6 +1,5 @@
 //! `node batch ls`: the batches of all masters, each with its progress and its size.
 
-
 use std::collections::BTreeMap;
 
 use mutirao_cli_support::CliResult;

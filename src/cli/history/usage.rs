@@ -1,7 +1,7 @@
 //! `node history --usage`: adds up the usage totals of all masters, and prints them as a table, CSV or JSON.
 
-use std::collections::BTreeMap;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};

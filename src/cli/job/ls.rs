@@ -1,6 +1,6 @@
 //! `node job ls`: shows the number of jobs by status, or lists the jobs.
 
-use std::collections::{BTreeSet, BTreeMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::time::Duration;
 

@@ -333,8 +333,7 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Cli
         .members
         .values()
         .filter(|member| matches!(member.role, MemberRole::User | MemberRole::Client | MemberRole::Worker));
-    for name in BTreeSet::from_iter(users.map(|member| member.machine_user.as_ref().unwrap_or(&member.name).as_str()))
-    {
+    for name in BTreeSet::from_iter(users.map(|member| member.machine_user.as_ref().unwrap_or(&member.name).as_str())) {
         // If this machine submits jobs under the revoked name too, cancel nothing: the jobs may be this machine's.
         output =
             super::revoked_jobs::cancel_or_keep(name, keeps_jobs || name == machine.job_owner(), &request.to, output);

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-
 /// How long repeats of a message are suppressed.
 const SUPPRESS_PERIOD: Duration = Duration::from_secs(60);
 

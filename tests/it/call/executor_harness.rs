@@ -185,7 +185,7 @@ pub(crate) fn put(dir: &Path, name: &str, text: &str) {
 
 pub(crate) fn failed(outcome: Outcome) -> (String, Option<Value>, bool) {
     match outcome {
-        Outcome::Failed { detail, result, retry } => (detail, result.map(|result| result.value()), retry),
+        Outcome::Failed { detail, result, retry, .. } => (detail, result.map(|result| result.value()), retry),
         Outcome::Ok(result) => panic!("expected a failure, got {result}"),
     }
 }

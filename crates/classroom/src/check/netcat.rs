@@ -3,7 +3,6 @@
 //!
 //! The command terminates on its own, and works with the OpenBSD, macOS, nmap and traditional versions of netcat.
 
-
 use super::dialect::kind;
 use crate::socket::{ChannelKind, LoggedChannel, TranscriptEvent, TranscriptStep};
 

@@ -8,7 +8,6 @@
 use std::collections::VecDeque;
 use std::thread::sleep;
 
-
 use super::*;
 
 /// The default time limit of a check. It is raised if the check's timeouts are long.

@@ -336,9 +336,9 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use crate::scripted::{peer, submit as job};
-    use std::collections::BTreeSet;
     use mutirao_wire as wire;
     use mutirao_wire::{ErrorAnswer, JobAnswer, JobOptions, JobTask};
+    use std::collections::BTreeSet;
 
     use super::*;
     use crate::connection::Connection;

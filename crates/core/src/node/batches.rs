@@ -4,8 +4,7 @@
 //! peers marks those for which it has accepted jobs. Every master therefore knows which jobs of a batch are missing,
 //! even while another master is down. What users set for a batch is a shared value too, which is deleted with the batch.
 
-
-use std::collections::{VecDeque, BTreeSet};
+use std::collections::{BTreeSet, VecDeque};
 
 use mutirao_peers::values::{SharedValues, ValueTable};
 use mutirao_state_machine::WriteSeq;

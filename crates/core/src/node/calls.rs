@@ -4,6 +4,7 @@ use mutirao_farm::calls::{CallCandidate, CallKey, CallNotice, CallRoute};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::requests::OutboundRequest;
 use mutirao_state_machine::{Outcome, Output, Run};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::inner_call::CallWithdrawal;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -158,7 +159,12 @@ impl CallHandler<'_> {
                 ErrorCode::Failed => {
                     let detail = error.detail;
                     let retry = error.retry;
-                    self.calls.on_result(call, None, Outcome::Failed { detail, result: None, retry }, now);
+                    self.calls.on_result(
+                        call,
+                        None,
+                        Outcome::Failed { detail, result: None, retry, cause: Cause::Other },
+                        now,
+                    );
                 }
                 ErrorCode::TimedOut | ErrorCode::Lost => self.calls.on_lost(call, &error.detail, now),
                 _ => self.calls.on_refusal(call, *error, now),
@@ -475,7 +481,7 @@ mod tests {
         let mut fixture = MasterWithPeer::new(0);
         let outputs = fixture.ask(call("both", 0));
         let [Output::Start(run)] = outputs.as_slice() else { panic!("{outputs:?}") };
-        let outcome = Outcome::Failed { detail: "no".to_owned(), result: None, retry: false };
+        let outcome = Outcome::Failed { detail: "no".to_owned(), result: None, retry: false, cause: Cause::Other };
         fixture.node.handle(Input::Finished { run: run.run, outcome }, fixture.now);
         let outputs: Vec<Output> = std::iter::from_fn(|| fixture.node.poll_output())
             .filter(|output| matches!(output, Output::Send { .. }))

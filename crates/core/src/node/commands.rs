@@ -13,6 +13,7 @@
 
 use mutirao_group::apps::WorkerIncarnation;
 use mutirao_state_machine::{LinkId, LogLevel, Outcome, Output, Run};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Call, ErrorAnswer, ErrorCode, RequestId, ServerId, WorkerWelcome};
 
@@ -99,7 +100,7 @@ impl WorkerSide<'_> {
             "this worker runs no commands for its master {master}, which {cause} could run any command under the \
              worker's user account; {ALLOW_EXEC_HINT}"
         );
-        let outcome = Outcome::Failed { detail: detail.clone(), result: None, retry: false };
+        let outcome = Outcome::Failed { detail: detail.clone(), result: None, retry: false, cause: Cause::Other };
         worker.finished(run.run, outcome, now);
         self.outbox.log_limited(LogLevel::Warn, "refused commands", format!("a command is refused: {detail}"), now);
     }

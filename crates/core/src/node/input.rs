@@ -10,7 +10,6 @@ use mutirao_scheduler::InputContent;
 use mutirao_state_machine::Output;
 use mutirao_state_machine::processes::ProcessEvent;
 use mutirao_state_machine::{Command, FilePush, GroupWriteSeq, LinkId, LoadSample, Outcome, RunId, WriteSeq};
-use mutirao_wire::cause::Cause;
 use mutirao_wire::course::Envelope;
 use mutirao_wire::gossip::{Packet, WebServer};
 use mutirao_wire::{
@@ -224,8 +223,6 @@ pub enum Input {
     Progress(Box<AttemptProgress>),
     /// The command of this run has ended, and the next job may start while its outputs are delivered.
     ReleaseSlots(RunId),
-    /// The cause code of a failed run. Pass it before [`Input::Finished`], which has no field for it.
-    FailureCause(RunId, Cause),
     /// The machine's lending policy forbids lending this worker. `None` allows lending again.
     RestrictLending(Option<LendingBlock>),
     /// The users whose jobs are exempt from the machine's lending policy. With `None`, the policy applies only to other

@@ -96,9 +96,6 @@ impl Core {
             Input::OwnTokenRevoked => self.node.on_own_token_revoked(now),
             Input::Progress(progress) => self.node.with_worker(now, |worker, _| worker.progress(progress)),
             Input::ReleaseSlots(run) => self.node.with_worker(now, |worker, now| worker.release_slots(run, now)),
-            Input::FailureCause(run, cause) => {
-                self.node.worker.iter_mut().for_each(|worker| worker.set_failure_cause(run, cause))
-            }
             Input::RestrictLending(restriction) => {
                 self.node.with_worker(now, |worker, now| worker.set_lending_block(restriction, now))
             }

@@ -3,8 +3,7 @@
 //! A handler cannot call the node. Work that needs the whole node is queued as a [`FollowUp`], which the node carries
 //! out after the handler returns and before the next effect of any state machine.
 
-
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 
 use mutirao_loans::course::PendingCourseRequest;
 use mutirao_queue::history::classify;

@@ -4,7 +4,7 @@
 //! Chunks are numbered in order of arrival, and each reader's cursor is the first chunk that it may still need. The
 //! module `readers` decides when chunks are sent.
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use mutirao_state_machine::{JobNumber, LinkId};

@@ -24,20 +24,20 @@ use super::subjects::JobHandler;
 
 impl JobHandler<'_> {
     /// Records the end of an attempt, as reported by its worker. The worker gets its ACK when the record is durable.
-    pub(super) fn on_worker_status(&mut self, reply: Reply, cause: Cause, status: WorkerStatus, now: Time) {
+    pub(super) fn on_worker_status(&mut self, reply: Reply, status: WorkerStatus, now: Time) {
         if let Some(error) = super::worker_side::not_a_master(self.worker.as_deref(), "") {
             return self.outbox.refuse_once(&reply, error);
         }
         if self.outbox.links.get(reply.link).is_none() {
             return self.outbox.skip_answer(&reply);
         }
-        let Some(FinishedAttempt { attempt, outcome, ack }) = self.farm.on_status(reply, status, cause, now) else {
+        let Some(FinishedAttempt { attempt, outcome, ack }) = self.farm.on_status(reply, status, now) else {
             return;
         };
         if let Some(slots) =
             self.slots.as_deref_mut().filter(|it| it.has_guests() && it.is_guest(&ack.worker, &attempt))
         {
-            slots.guest_ended(&ack.worker, attempt.clone(), outcome, cause, now);
+            slots.guest_ended(&ack.worker, attempt.clone(), outcome, now);
             self.assignments.may_assign = true;
             return self.farm.acknowledge(attempt, ack);
         }
@@ -45,7 +45,7 @@ impl JobHandler<'_> {
             loans.on_job_done(&ack.worker, now);
         }
         let mut changed = None;
-        if let Outcome::Failed { detail, retry: true, .. } = &outcome
+        if let &Outcome::Failed { ref detail, retry: true, cause, .. } = &outcome
             && (cause.is_refusal() || cause == Cause::DiskFull)
         {
             let loss = AttemptLoss::from_time_limit(cause).unwrap_or(AttemptLoss::HandedBack);
@@ -60,7 +60,7 @@ impl JobHandler<'_> {
         }
         let raced = self.queue.on_speculation_ended(&attempt, &ack.worker, matches!(outcome, Outcome::Ok(_)), now);
         let finished = raced.as_ref().unwrap_or(&attempt);
-        if let FinishResult::Recorded(number) = self.finish(finished, (&ack.worker, None), outcome, cause, now) {
+        if let FinishResult::Recorded(number) = self.finish(finished, (&ack.worker, None), outcome, now) {
             changed = Some(number);
         }
         match changed {
@@ -104,7 +104,6 @@ impl JobHandler<'_> {
         attempt: &Attempt,
         (worker, neighbour): (&ServerId, Option<&NeighbourOrigin>),
         mut outcome: Outcome,
-        cause: Cause,
         now: Time,
     ) -> FinishResult {
         if neighbour.is_some()
@@ -130,7 +129,7 @@ impl JobHandler<'_> {
             let mut members = result.value();
             members.as_object_mut().and_then(|members| members.remove("EXIT"));
             let detail = format!("{detail}; {TRUST_HINT}");
-            outcome = Outcome::Failed { detail, result: Some(Json::of(&members)), retry: false };
+            outcome = Outcome::Failed { detail, result: Some(Json::of(&members)), retry: false, cause: Cause::Other };
         }
         if let Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. } = &mut outcome
             && let Some(number) = self.queue.number(&attempt.job_id)
@@ -150,11 +149,11 @@ impl JobHandler<'_> {
             return finish;
         }
         if matches!(outcome, Outcome::Ok(_)) || self.farm.may_quarantine(worker) {
-            return self.scheduler.finish(self.queue, attempt, worker, (outcome, cause), now);
+            return self.scheduler.finish(self.queue, attempt, worker, outcome, now);
         }
         let site = self.failure_site(worker);
         let others = self.alternatives_for(attempt);
-        self.scheduler.on_attempt_failed(self.queue, attempt, &site, (outcome, cause), &others, now)
+        self.scheduler.on_attempt_failed(self.queue, attempt, &site, outcome, &others, now)
     }
 
     /// Whether one of this master's own workers gives its commands the variable whose name has this checksum.

@@ -178,9 +178,7 @@ impl Node {
                 let has_options = job.stated_options().is_some();
                 self.submit(reply, job.submit, has_options.then_some(&job.options), now)
             }
-            Body::WorkerStatus(status) => {
-                self.jobs().on_worker_status(reply, status.cause.unwrap_or_default(), *status, now)
-            }
+            Body::WorkerStatus(status) => self.jobs().on_worker_status(reply, *status, now),
             Body::Result(mut query) => {
                 if let Some(cursor) = query.cursor.take() {
                     self.jobs().update_cursor(link, &query.job, cursor);

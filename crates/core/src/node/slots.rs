@@ -80,8 +80,8 @@ impl JobHandler<'_> {
                 let kept = ready_queue.map(|ready_queue| (ready_queue, self.queue.report().attempt_age(&attempt, now)));
                 slots.resolve_claim(&lender, (worker, &name), attempt, kept, now);
             }
-            SlotNotice::Finished { worker, attempt, outcome, cause, neighbour } => {
-                self.finish(&attempt, (&worker, neighbour.as_ref()), outcome, cause, now);
+            SlotNotice::Finished { worker, attempt, outcome, neighbour } => {
+                self.finish(&attempt, (&worker, neighbour.as_ref()), outcome, now);
             }
             SlotNotice::Abandoned { worker, attempt } => self.queue.stop_waiting(&attempt, &worker, now),
             SlotNotice::Unfit { worker, attempt, cause, detail } => {

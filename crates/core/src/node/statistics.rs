@@ -1,7 +1,7 @@
 //! Monitoring statistics, and the answers to HELLO, WORKERS, STATS and DOCTOR. Their cost grows with the number of
 //! peers, workers and methods, but not with the number of jobs.
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use mutirao_queue::queue::{Queue, ServiceCounts};

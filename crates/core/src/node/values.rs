@@ -7,7 +7,7 @@
 //! Requests on one link take effect in order, so a client can read its own writes without waiting for them to be
 //! acknowledged.
 
-use std::collections::{VecDeque, BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::time::Duration;
 

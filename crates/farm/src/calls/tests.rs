@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use mutirao_wire::cause::Cause;
 use mutirao_wire::{Json, RequestId, ServiceName};
 
 use super::*;
@@ -60,7 +61,12 @@ fn code(effects: &[CallEffect]) -> (ErrorCode, bool) {
 
 #[test]
 fn a_failure_that_arrives_at_the_deadline_before_the_tick_is_a_timeout() {
-    let stopped = || Outcome::Failed { detail: "no result within 1 s; stopped".into(), result: None, retry: true };
+    let stopped = || Outcome::Failed {
+        detail: "no result within 1 s; stopped".into(),
+        result: None,
+        retry: true,
+        cause: Cause::Other,
+    };
     for (ms, failed, lost) in
         [(900, ErrorCode::Failed, ErrorCode::Lost), (1000, ErrorCode::TimedOut, ErrorCode::TimedOut)]
     {
@@ -102,7 +108,7 @@ fn only_idempotent_calls_are_retried_on_another_instance() {
             panic!("{effects:?}")
         };
         assert_eq!((route, request.timeout), (&CallRoute::Peer(LinkId(5)), Duration::from_millis(600)));
-        let broken = Outcome::Failed { detail: "crash".to_owned(), result: None, retry: true };
+        let broken = Outcome::Failed { detail: "crash".to_owned(), result: None, retry: true, cause: Cause::Other };
         calls.on_result(CallKey(0), None, broken, at(500));
         assert_eq!(code(&calls.take_effects()), (ErrorCode::Failed, true), "nobody is left");
     }
@@ -124,7 +130,7 @@ fn an_error_of_the_service_is_final_unless_it_says_otherwise() {
     let mut calls = CallRouter::default();
     begin(&mut calls, peers(&["a", "b"], true), 0);
     calls.take_effects();
-    let failed = Outcome::Failed { detail: "no such file".to_owned(), result: None, retry: false };
+    let failed = Outcome::Failed { detail: "no such file".to_owned(), result: None, retry: false, cause: Cause::Other };
     calls.on_result(CallKey(0), None, failed, at(1));
     assert_eq!(code(&calls.take_effects()), (ErrorCode::Failed, false));
 }

@@ -298,7 +298,6 @@ impl Farm {
         &mut self,
         key: Option<WorkerKey>,
         ended: FinishedAttempt,
-        cause: Cause,
     ) -> Option<FinishedAttempt> {
         let Some(worker) = key.and_then(|key| self.workers.get_mut(&key)) else { return self.dedup_result(ended) };
         let key = worker.key;
@@ -314,7 +313,7 @@ impl Farm {
                 );
                 self.out.log(LogLevel::Debug, text);
             }
-            if !matches!(cause, Cause::NoGuests | Cause::TimeUp | Cause::Outlasted) {
+            if !matches!(outcome.cause(), Cause::NoGuests | Cause::TimeUp | Cause::Outlasted) {
                 self.record_outcome(key, &running, outcome);
             }
         } else if worker.native_mut().is_some_and(|native| native.calls.remove(&attempt.job_id)) {

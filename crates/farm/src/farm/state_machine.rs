@@ -12,7 +12,6 @@ use std::time::Duration;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{Config, Identity, LinkId, LogLevel, Outbox, Outcome, StateMachine};
-use mutirao_wire::cause::Cause;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Address, Attempt, Body, EventKind, Host, INSTANCES_PAGE, Instance, JobId, JobOrder, JobOutput, Json, Listens,
@@ -169,13 +168,7 @@ impl Farm {
 
     /// Handles a result from a worker. Duplicate reports that arrive before the result is durable return `None`.
     #[inline]
-    pub fn on_status(
-        &mut self,
-        reply: Reply,
-        mut status: WorkerStatus,
-        cause: Cause,
-        now: Time,
-    ) -> Option<FinishedAttempt> {
+    pub fn on_status(&mut self, reply: Reply, mut status: WorkerStatus, now: Time) -> Option<FinishedAttempt> {
         self.advance(now);
         let key = status.worker.as_ref().map_or_else(|| self.key_on(reply.link), |id| self.key_of(id));
         let known = key.and_then(|key| self.workers.get_mut(&key));
@@ -201,11 +194,8 @@ impl Farm {
             (Some(worker), Some(attempt)) => {
                 let ack = PendingAck { reply, worker, native: true };
                 let retry = status.retry;
-                return self.on_native_status(
-                    key,
-                    FinishedAttempt { attempt, outcome: outcome(status, "null", retry), ack },
-                    cause,
-                );
+                return self
+                    .on_native_status(key, FinishedAttempt { attempt, outcome: outcome(status, "null", retry), ack });
             }
             (None, Some(attempt)) => {
                 // Send no ACK, because the sender would then discard the result.
@@ -520,7 +510,7 @@ pub(super) fn outcome(status: WorkerStatus, default_result: &str, retry: bool) -
         return Outcome::Ok(status.result.unwrap_or_else(|| Json::trusted(default_result)));
     }
     let detail = status.detail.unwrap_or_else(|| "the worker reported a failure".to_owned());
-    Outcome::Failed { detail, result: status.result, retry }
+    Outcome::Failed { detail, result: status.result, retry, cause: status.cause.unwrap_or_default() }
 }
 
 pub(super) fn describe_attempt(attempt: &Attempt) -> String {

@@ -3,7 +3,7 @@
 //! A successor takes no slot here. The worker reports its start before the end of its predecessor, so the inherited
 //! slot never looks free. Each successor ends in one report or in [`FarmNotice::Lost`], unless the node stops it.
 
-use std::collections::{VecDeque, BTreeSet};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use mutirao_loans::slots::GuestOrigin;

@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Config, Identity, LinkId, Outcome, Output, StateMachine};
-use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, Body, EventKind, JobId, JobOrder, Json, Message, NativeWorker, RequestSeq, ServerId, ServiceName,
@@ -189,13 +188,11 @@ impl FarmHarness {
 
     /// Passes a STATUS to the farm and defers its ACK, like a node that is waiting for its disk.
     fn report(&mut self, reply: Reply, status: WorkerStatus) {
-        self.ended = self.farm.on_status(reply, status, Cause::Other, self.now).map(
-            |FinishedAttempt { attempt, outcome, ack }| {
-                let worker = ack.worker.clone();
-                self.farm.defer_ack(attempt.clone(), ack);
-                (attempt, worker, outcome)
-            },
-        );
+        self.ended = self.farm.on_status(reply, status, self.now).map(|FinishedAttempt { attempt, outcome, ack }| {
+            let worker = ack.worker.clone();
+            self.farm.defer_ack(attempt.clone(), ack);
+            (attempt, worker, outcome)
+        });
     }
 
     fn ended(&self) -> Vec<(&Attempt, &str, &Outcome)> {

@@ -1,7 +1,7 @@
 //! Converts the plain files and tar archives of a folder into a tree. An invalid archive fails with `InvalidInput`.
 
-use std::collections::BTreeSet;
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 
 use mutirao_wire::files::{

@@ -14,7 +14,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-
 use super::index::FileId;
 use super::{ObjectStore, StoreFileName};
 use crate::listing::ReachableObjects;

@@ -6,8 +6,7 @@
 //! how many are missing, wherever they were dropped. The oldest lines are dropped first, but half of the space is
 //! divided evenly among the streams, so a noisy one cannot push out a quiet one.
 
-
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 
 use mutirao_wire::AppName;
 use mutirao_wire::apps::LogLine;

@@ -12,7 +12,7 @@
 //! A lease counts from when the report that renewed it was sent. TERM is sent at 70% of the lease and KILL at 80%, so
 //! the process is gone before the leader reassigns the lease, even if their clock speeds differ by a fifth.
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The Raft engine of one member: passes messages, proposals and time to the `raft` crate, and turns its output into
 //! actions for the group to perform. The parent module has an overview.
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::time::Duration;
 

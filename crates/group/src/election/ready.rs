@@ -1,6 +1,5 @@
 //! Processes the `Ready` output of the `raft` crate: writes to the log, applies committed entries, and sends messages.
 
-
 use std::collections::VecDeque;
 
 use mutirao_state_machine::GroupWrite;

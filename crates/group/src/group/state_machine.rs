@@ -1,6 +1,6 @@
 //! The state machine of a master's group: combines the search for a group, the active membership and pending requests.
 
-use std::collections::{VecDeque, BTreeSet};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use mutirao_state_machine::links::Reply;

@@ -6,7 +6,7 @@
 //! | `mutirao.ready:web` | `SET` | the instances that get requests |
 //! | `mutirao.instance:web:0a` | `ACQUIRE` | the lease of an [`InstanceLease`] |
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use mutirao_wire::apps::{AppRecord, Endpoint, JsonRecord, MAX_APPS, Spec};

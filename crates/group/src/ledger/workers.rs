@@ -6,8 +6,7 @@
 //! Only an adoption increases the generation in a worker's epoch. Adoption records are therefore kept forever, so that
 //! a former owner that reconnects is found to have an outdated generation. A loan is kept until its end is recorded.
 
-
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 
 use mutirao_wire::{
     Adoption, Json, JsonReader, LentWorker, LoanId, MAX_ADOPTED_WORKERS, MAX_LOANS, MAX_QUOTE, ObjectWriter, ServerId,

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::sync::{LazyLock, Mutex, PoisonError};
 
-
 use super::changes::{CircleInvitation, invitation_key};
 use super::greeting::{CircleGreeting, LastContact, PeeringState};
 use super::lab_state::LabState;

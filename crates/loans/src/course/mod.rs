@@ -15,7 +15,7 @@ mod dialect_probes;
 mod replies;
 mod requests;
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 pub use dialect_probes::DialectProbes;

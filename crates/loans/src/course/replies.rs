@@ -1,7 +1,6 @@
 //! Sends responses and caches them, so that a retried request gets a byte-identical response.
 
-
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 
 use mutirao_state_machine::Effect;
 use mutirao_state_machine::links::Reply;

@@ -6,8 +6,8 @@
 //! because the lender cannot use any of them. Each master measures with its own clock, so the two sides' totals differ
 //! slightly.
 
-use std::collections::BTreeMap;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_wire::ServerId;

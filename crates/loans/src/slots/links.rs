@@ -7,8 +7,8 @@
 //! has none. The two links to a neighbour, one for lending and one for borrowing, are opened by the master that has the
 //! token, and stay open.
 
-use std::collections::BTreeMap;
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_state_machine::links::LinkOwner;

@@ -129,7 +129,7 @@ pub enum SlotNotice {
     Claim { lender: ServerId, worker: ServerId, name: String, attempt: Attempt },
     /// An attempt on a borrowed slot has finished. `neighbour` is this cluster's name for the lender, if the lender is
     /// a neighbour.
-    Finished { worker: ServerId, attempt: Attempt, outcome: Outcome, cause: Cause, neighbour: Option<NeighbourOrigin> },
+    Finished { worker: ServerId, attempt: Attempt, outcome: Outcome, neighbour: Option<NeighbourOrigin> },
     /// A lender's worker cannot run an attempt, because it lacks something that the job requires.
     Unfit { worker: ServerId, attempt: Attempt, cause: Cause, detail: String },
     /// A lender has abandoned an attempt that this master is not tracking, perhaps because of a restart.

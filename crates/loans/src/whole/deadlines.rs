@@ -55,10 +55,7 @@ pub(super) fn keys_where<K: Clone, V>(table: &BTreeMap<K, V>, matches: impl Fn(&
 
 /// Removes and returns all entries that match.
 // Equivalent to `BTreeMap::extract_if`, which the minimum supported Rust version lacks.
-pub(super) fn remove_where<K: Ord + Clone, V>(
-    table: &mut BTreeMap<K, V>,
-    matches: impl Fn(&V) -> bool,
-) -> Vec<(K, V)> {
+pub(super) fn remove_where<K: Ord + Clone, V>(table: &mut BTreeMap<K, V>, matches: impl Fn(&V) -> bool) -> Vec<(K, V)> {
     keys_where(table, matches).into_iter().filter_map(|key| table.remove_entry(&key)).collect()
 }
 

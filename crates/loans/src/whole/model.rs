@@ -12,7 +12,7 @@
 //!
 //! The lease guarantees do depend on clocks, and are checked by the tests in `masters`.
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 
 use mutirao_state_machine::links::Reply;

@@ -1,7 +1,7 @@
 //! The user-facing views of whole-worker loans: the current list, the recently ended loans, and a one-sentence
 //! explanation of each state.
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use mutirao_wire::time::Time;

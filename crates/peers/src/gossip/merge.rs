@@ -108,7 +108,8 @@ impl Gossip {
     }
 
     pub(super) fn run_member_timers(&mut self) {
-        while let Some(((_, id), step)) = self.deadlines.pop_first_if(|(due, _), _| *due <= self.clock) {
+        while let Some(first) = self.deadlines.first_entry().filter(|first| first.key().0 <= self.clock) {
+            let ((_, id), step) = first.remove_entry();
             let before = Arc::clone(self.members.get(&id).expect("only members have deadlines"));
             let mut member = GossipMember::clone(&before);
             match step {

@@ -30,7 +30,7 @@ mod probes;
 mod pulls;
 mod rumors;
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 

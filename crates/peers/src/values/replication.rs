@@ -7,7 +7,7 @@
 //! A repair compares the tables with the crate `negentropy`, so its traffic grows with the differences, not with the
 //! number of keys.
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use mutirao_state_machine::{LinkId, LogLevel};

@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-
 use crate::{Algorithm, BackendLease, NoBackend, ProxyRoute, ProxyState, RoutingTable};
 
 /// The properties of a request by which its backend is chosen.
@@ -94,8 +93,7 @@ impl WaitQueue {
         let mut waiting = self.lock();
         let mut served = Vec::new();
         // The groups of requests whose first request may still get a backend, ordered by that request's ticket number.
-        let mut open: BTreeMap<_, _> =
-            waiting.classes.values_mut().map(|it| (it.keys().next().copied(), it)).collect();
+        let mut open: BTreeMap<_, _> = waiting.classes.values_mut().map(|it| (it.keys().next().copied(), it)).collect();
         while let Some((_, class)) = open.pop_first() {
             let Some((request, _)) = class.values_mut().next() else { continue };
             request.refresh(table);

@@ -12,7 +12,7 @@ pub mod search;
 mod tests;
 pub mod usage;
 
-use std::collections::{VecDeque, BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use mutirao_state_machine::JobNumber;

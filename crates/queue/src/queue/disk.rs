@@ -12,7 +12,7 @@
 //!      └────────────────────────────────────────────── written ──────────────────────────┘  then all postponed writes
 //! ```
 
-use std::collections::{VecDeque, BTreeSet};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use mutirao_state_machine::{JobNumber, WriteSeq};

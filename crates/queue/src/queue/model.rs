@@ -2,13 +2,14 @@
 //! are limited. Clients see no attempt before its assignment is sent, and no result before it is durable. With a
 //! healthy disk and workers, every job finishes.
 
-use std::collections::{VecDeque, BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::{
     Effect, JobNumber, JobSpec, JobWrite, Outcome, Output, QueueConfig, StateMachine, StoredJob, StoredState, WriteSeq,
 };
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Durability, EventKind, JobRef, JobStatus, JobView, JobsQuery, Json, ServerId, Submit};
 use proptest::prelude::*;
@@ -409,7 +410,7 @@ impl QueueModel {
         let result = Json::new(self.results.to_string()).unwrap();
         let outcome = match how {
             0 | 1 => Outcome::Ok(result.clone()),
-            how => Outcome::Failed { detail: "x".to_owned(), result: None, retry: how == 2 },
+            how => Outcome::Failed { detail: "x".to_owned(), result: None, retry: how == 2, cause: Cause::Other },
         };
         let number = self.queue.number(&attempt.job_id);
         let view = number.and_then(|number| self.queue.report().view(number, self.now, false));

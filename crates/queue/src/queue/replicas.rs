@@ -482,7 +482,12 @@ mod tests {
 
     fn fail(queue: &mut Queue, number: JobNumber, worker: &ServerId, detail: &str) -> JobStatus {
         let attempt = queue.start(number, worker, NOW).unwrap().attempt;
-        queue.deliver(&attempt, worker, Outcome::Failed { detail: detail.to_owned(), result: None, retry: true }, NOW);
+        queue.deliver(
+            &attempt,
+            worker,
+            Outcome::Failed { detail: detail.to_owned(), result: None, retry: true, cause: Cause::Other },
+            NOW,
+        );
         queue.report().view(number, NOW, false).unwrap().status
     }
 
@@ -600,7 +605,7 @@ mod tests {
                     partner.deliver(
                         &attempt,
                         &worker,
-                        Outcome::Failed { detail: String::new(), result: None, retry },
+                        Outcome::Failed { detail: String::new(), result: None, retry, cause: Cause::Other },
                         NOW,
                     );
                 }

@@ -93,7 +93,8 @@ impl Queue {
     /// Marks a waiting job's undecided attempt as running again, so that the job can finish with that attempt's
     /// failure. Returns the outcome with which the caller must finish it.
     pub fn resume_undecided(&mut self, number: JobNumber, now: Time) -> Option<Outcome> {
-        let UndecidedFailure { attempt, worker, took, detail, retry, .. } = self.job(number)?.undecided()?.clone();
+        let UndecidedFailure { attempt, worker, took, detail, retry, cause, .. } =
+            self.job(number)?.undecided()?.clone();
         let result = self.table.change(number, |job| {
             // With this flag set, `resume` below makes the attempt count towards the attempt limit again.
             job.is_unconfirmed = true;
@@ -107,7 +108,7 @@ impl Queue {
                 run.started = SignedTime::at(now).before(took);
             }
         });
-        Some(Outcome::Failed { detail, result, retry })
+        Some(Outcome::Failed { detail, result, retry, cause })
     }
 
     /// Delays a waiting job until `until`.

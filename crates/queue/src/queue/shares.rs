@@ -40,9 +40,9 @@ impl UserUsage {
         let user = job.owner().unwrap_or_default();
         let queue = job.options().and_then(|options| options.named_queue()).map_or("", QueueName::as_str);
         let taken = job.options().map_or(1, |options| options.needs.slots());
-        let (slots, queues) = self.0.get_or_default(user);
+        let (slots, queues) = self.0.entry(user.to_owned()).or_default();
         *slots = slots.saturating_add_signed(step * i64::from(taken));
-        let jobs = queues.get_or_default(queue);
+        let jobs = queues.entry(queue.to_owned()).or_default();
         *jobs = jobs.saturating_add_signed(step);
         if *slots == 0 {
             self.0.remove(user);

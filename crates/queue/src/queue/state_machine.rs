@@ -228,7 +228,7 @@ impl Queue {
         Some(number)
     }
 
-    /// Records the result of an attempt that [`Queue::admit_result`] has admitted. `cause` is the code of a failure.
+    /// Records the result of an attempt that [`Queue::admit_result`] has admitted.
     #[inline]
     pub fn finish(
         &mut self,
@@ -236,7 +236,6 @@ impl Queue {
         attempt: &Attempt,
         worker: &ServerId,
         outcome: Outcome,
-        cause: Cause,
         now: Time,
     ) -> FinishResult {
         let nth = attempt.attempt;
@@ -246,7 +245,7 @@ impl Queue {
         let will_retry = job.options().is_some_and(|options| options.retry_on_exit) && nth < job.attempt_limit();
         let (status, result, reason) = match outcome {
             Outcome::Ok(result) => (JobStatus::Ok, Some(result), None),
-            Outcome::Failed { detail, result, retry: false } if !will_retry => {
+            Outcome::Failed { detail, result, retry: false, cause } if !will_retry => {
                 // Only these causes are useful to clients. The others describe the attempt rather than the job.
                 let is_kept = matches!(
                     cause,

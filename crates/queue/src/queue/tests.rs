@@ -58,11 +58,16 @@ fn done() -> Outcome {
 }
 
 fn failed(detail: &str) -> Outcome {
-    Outcome::Failed { detail: detail.to_owned(), result: None, retry: true }
+    Outcome::Failed { detail: detail.to_owned(), result: None, retry: true, cause: Cause::Other }
 }
 
 fn failed_permanently(detail: &str) -> Outcome {
-    Outcome::Failed { detail: detail.to_owned(), result: Some(Json::new("\"why\"").unwrap()), retry: false }
+    Outcome::Failed {
+        detail: detail.to_owned(),
+        result: Some(Json::new("\"why\"").unwrap()),
+        retry: false,
+        cause: Cause::Other,
+    }
 }
 
 impl Queue {
@@ -75,7 +80,7 @@ impl Queue {
         now: Time,
     ) -> FinishResult {
         let Some(number) = self.admit_result(attempt, worker, now) else { return FinishResult::Late };
-        self.finish(number, attempt, worker, outcome, Cause::Other, now)
+        self.finish(number, attempt, worker, outcome, now)
     }
 
     /// The service, method and number of the job at the head of each ready queue, most urgent first.

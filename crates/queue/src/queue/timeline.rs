@@ -4,7 +4,7 @@
 //! nothing extra. Only superseded attempts, such as recalled ones, are kept in [`PastAttempts`], and they are not
 //! persisted. An attempt may be listed twice, in which case its first end counts.
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;

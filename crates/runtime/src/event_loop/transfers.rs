@@ -15,7 +15,6 @@ use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
 use mutirao_transfer::{DetachedStream, TransferHandler, TransferHost, TransferMailbox, Transfers};
 use mutirao_transport::Certificates;
 use mutirao_wire::batch::BatchAnswer;
-use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Message, RequestId, RequestSeq};
 
@@ -144,10 +143,6 @@ impl TransferMailbox for MailboxSender {
             let answer = reactor.drive_transfers(handler);
             answer();
         });
-    }
-
-    fn report_cause(&self, run: RunId, cause: Cause) {
-        self.failure_cause(run, cause);
     }
 
     fn end_run(&self, run: RunId, outcome: io::Result<Outcome>) {

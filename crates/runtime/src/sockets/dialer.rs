@@ -1,6 +1,6 @@
 //! Opens connections: looks up names, tries each address in turn, and gives up at a deadline.
 
-use std::collections::{VecDeque, BTreeSet};
+use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

@@ -10,6 +10,7 @@ use mio::Events;
 use mutirao_core::Input;
 use mutirao_service::Report;
 use mutirao_state_machine::{JobNumber, JobWrite, LinkId, Outcome, Output, Run, RunId, WorkerConfig, WriteSeq};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::{
     Attempt, Body, Datagram, JobId, JobOutput, JobStop, Json, MAX_WAITING, Message, RequestSeq, Role, ServiceName,
     ServiceOffer, StatusAck, Stream, Watch,
@@ -100,7 +101,6 @@ impl LoopFixture {
                     | Input::LocalPeer { .. }
                     | Input::LoadSample(_)
                     | Input::Progress(_)
-                    | Input::FailureCause(..)
                     | Input::Tick
             )
         };
@@ -497,7 +497,7 @@ impl Services for FakeExecutor {
     fn stop(&self, run: RunId) {
         self.stopped.send(run).unwrap();
         let detail = "stopped".to_owned();
-        self.report.finished(run, Outcome::Failed { detail, result: None, retry: false });
+        self.report.finished(run, Outcome::Failed { detail, result: None, retry: false, cause: Cause::Other });
     }
     fn finish(self: Box<Self>, grace: Duration) {
         for thread in self.threads.into_inner().unwrap() {

@@ -15,6 +15,7 @@ use std::{io, mem};
 use mutirao_core::{CoreView, Input};
 use mutirao_service::{Services, ServicesAtRest};
 use mutirao_state_machine::{Outcome, Run, RunId};
+use mutirao_wire::cause::Cause;
 
 use self::instances::{InstanceProcesses, Launcher};
 use self::run_output::RunOutput;
@@ -78,7 +79,7 @@ impl Execution {
             None => {
                 let detail =
                     "this node is not set up to run jobs or calls; send them to a master that has workers".to_owned();
-                let outcome = Outcome::Failed { detail, result: None, retry: true };
+                let outcome = Outcome::Failed { detail, result: None, retry: true, cause: Cause::Other };
                 core.defer(Input::Finished { run: run.run, outcome });
             }
         }

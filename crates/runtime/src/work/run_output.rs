@@ -5,8 +5,7 @@
 //! readers (see `service::active_run`). A run's completion is queued behind its output, while all other inputs bypass
 //! the queue.
 
-
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 
 use mutirao_core::Input;
 use mutirao_state_machine::RunId;

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use mutirao_core::{Input, SERVICES_LINK, ServiceCall};
 use mutirao_service::{CallCallback, Failure, Report};
 use mutirao_state_machine::{Outcome, RunId};
-use mutirao_wire::cause::Cause;
 use mutirao_wire::inner_call::CallWithdrawal;
 use mutirao_wire::{AttemptProgress, Body, Call, Message, RequestId, ServiceOffer, Stream};
 
@@ -23,10 +22,6 @@ impl Report for MailboxSender {
 
     fn progress(&self, progress: AttemptProgress) {
         self.notify_core(Input::Progress(Box::new(progress)));
-    }
-
-    fn failure_cause(&self, run: RunId, cause: Cause) {
-        self.notify_core(Input::FailureCause(run, cause));
     }
 
     fn offers(&self, offers: Vec<ServiceOffer>) {

@@ -2,6 +2,7 @@
 //! number.
 
 use super::*;
+use mutirao_wire::cause::Cause;
 
 const STEP: Duration = Duration::from_millis(50);
 
@@ -281,8 +282,8 @@ fn a_job_does_not_wait_for_a_worker_that_lacks_its_dataset_because_other_jobs_su
     // The job stays queued during the worker's first backoff, which gives lenders time to offer another worker.
     for (attempt, status) in [(1, JobStatus::Queued), (2, JobStatus::Nok)] {
         let attempt = Attempt { job_id: queue.id(lacking), attempt };
-        let outcome = Outcome::Failed { detail: String::new(), result: None, retry: false };
-        scheduler.on_attempt_failed(&mut queue, &attempt, &site, (outcome, Cause::NoDataset), &others, now);
+        let outcome = Outcome::Failed { detail: String::new(), result: None, retry: false, cause: Cause::Other };
+        scheduler.on_attempt_failed(&mut queue, &attempt, &site, outcome.because(Cause::NoDataset), &others, now);
         assert_eq!(queue.report().view(lacking, now, false).unwrap().status, status);
         scheduler.review_failures(&mut queue, &farm, &|_, _| true, now + Duration::from_secs(3));
         queue.start(lacking, site.worker, now);

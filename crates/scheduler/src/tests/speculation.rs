@@ -2,6 +2,7 @@
 
 use mutirao_queue::queue::FinishResult;
 use mutirao_state_machine::attempts::AttemptLoss;
+use mutirao_wire::cause::Cause;
 
 use super::*;
 use crate::speculation::may_duplicate;
@@ -38,8 +39,8 @@ fn a_speculative_failure_leaves_the_guest_running_and_is_not_repeated() {
     let (Bench { mut scheduler, mut queue, .. }, number, _) = with_guest(2);
     let attempt = queue.speculate(number, &id("own"), NOW).unwrap().attempt;
     assert_eq!(queue.on_speculation_ended(&attempt, &id("own"), false, NOW), None);
-    let failure = Outcome::Failed { detail: "denied".to_owned(), result: None, retry: false };
-    assert_eq!(scheduler.finish(&mut queue, &attempt, &id("own"), (failure, Cause::Other), NOW), FinishResult::Late);
+    let failure = Outcome::Failed { detail: "denied".to_owned(), result: None, retry: false, cause: Cause::Other };
+    assert_eq!(scheduler.finish(&mut queue, &attempt, &id("own"), failure, NOW), FinishResult::Late);
     assert_eq!(queue.running_attempt(number), Some((1, &id("helper"))));
     assert_eq!(queue.speculation().guests().count(), 0);
 }

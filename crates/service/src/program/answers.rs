@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use mutirao_state_machine::Outcome;
 use mutirao_wire::Json;
+use mutirao_wire::cause::Cause;
 use serde_json::value::RawValue;
 
 use super::calls::{self, CallLine, RequestedCall};
@@ -174,6 +175,7 @@ fn classify_object(fields: &BTreeMap<String, &RawValue>, text: &str) -> ParsedOu
             // answer again.
             retry: field("RETRY") == Some("true"),
             result: result.map(json),
+            cause: Cause::Other,
         },
     };
     ParsedOutput::Answer(id, outcome)
@@ -325,7 +327,7 @@ mod tests {
     fn an_error_can_be_any_json_value() {
         let fault = |detail: &str, retry, result: Option<&str>| {
             let result = result.and_then(Json::new);
-            [ParsedOutput::Answer(1, Outcome::Failed { detail: detail.into(), retry, result })]
+            [ParsedOutput::Answer(1, Outcome::Failed { detail: detail.into(), retry, result, cause: Cause::Other })]
         };
         assert_eq!(parse_all("{\"ID\":\"1\",\"ERROR\":\"no\"}"), fault("no", false, None));
         assert_eq!(

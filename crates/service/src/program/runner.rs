@@ -13,7 +13,7 @@
 //! While a program is waiting for a call of its own, calls from other services may exceed its `concurrency`. Otherwise,
 //! services that call each other would deadlock.
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -763,7 +763,7 @@ impl ProgramRunner {
         });
         for running in mem::take(&mut self.in_flight).into_values().filter_map(|pending| pending.running) {
             if is_signalled && running.stop_reason().is_none() {
-                running.report_cause(Cause::Terminated);
+                running.set_cause(Cause::Terminated);
             }
             let mut outcome = running.with_stop_reason(Failure::broken(reason.clone()).into());
             if let (Outcome::Failed { detail, .. }, Some(last_other_line)) = (&mut outcome, &self.last_other_line)

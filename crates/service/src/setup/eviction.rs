@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fmt, fs};
 
-
 use super::{MAX_DIRS, SetupCache, SetupEntry, contents};
 
 /// A directory is deleted when it has not been prepared for this long.

@@ -76,7 +76,7 @@ impl ShellService {
             ));
         }
         if let Some((path, why)) = self.differing_dataset(method, spec) {
-            context.0.report_cause(Cause::NoDataset);
+            context.0.set_cause(Cause::NoDataset);
             return Err(Failure::refused(format!(
                 "the worker does not see the dataset {path} as it was when the job was submitted: {why}"
             )));

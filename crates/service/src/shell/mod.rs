@@ -313,7 +313,7 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
 /// The failure for a command that exited unsuccessfully on its own.
 fn exit_failure(status: ExitStatus, context: &Context) -> Failure {
     if is_terminated(status) && context.attempt().is_some() {
-        context.0.report_cause(Cause::Terminated);
+        context.0.set_cause(Cause::Terminated);
         context.0.wait(SHUTDOWN_SIGNAL_DELAY);
     }
     Failure::refused(describe_exit(status))
@@ -409,7 +409,7 @@ fn execute(
 /// Returns a job that could not start because this worker is at a limit of its own, so that the attempt does not count.
 fn hand_back(error: &io::Error, context: &Context) -> Failure {
     if let Some(attempt) = context.attempt() {
-        context.0.report_cause(Cause::HandedBack);
+        context.0.set_cause(Cause::HandedBack);
         // The master may send the job straight back, and stops excusing it after a hundred times. Wait longer each time.
         context.0.wait(Duration::from_secs(attempt.attempt.min(60).into()));
     }

@@ -40,7 +40,7 @@ pub(super) fn oom_reason(end: &TreeExit, sandbox: Option<&SandboxSpec>) -> Optio
 
 /// The failure for an [`oom_reason`]. It allows a retry, for which the master reserves more memory.
 pub(super) fn oom_failure(reason: String, context: &Context) -> Failure {
-    context.0.report_cause(Cause::OutOfMemory);
+    context.0.set_cause(Cause::OutOfMemory);
     Failure::broken(reason)
 }
 

@@ -768,7 +768,7 @@ fn result_of_reply(
     result[ANSWER] = answer.into();
     result["EXIT"] = u8::from(failure.is_some()).into();
     let Some((cause, detail)) = failure else { return Ok(result) };
-    outputs.context.0.report_cause(cause);
+    outputs.context.0.set_cause(cause);
     Err(Failure::refused(detail).with(result))
 }
 

@@ -187,7 +187,7 @@ impl ShellService {
 pub(super) fn build_run_command(spec: &CommandSpec, context: &Context) -> Result<Command, Failure> {
     build_command(spec).map_err(|detail| {
         if spec.dir.as_ref().is_some_and(|dir| !can_enter(dir)) {
-            context.0.report_cause(Cause::NoDirectory);
+            context.0.set_cause(Cause::NoDirectory);
         }
         Failure::refused(detail)
     })

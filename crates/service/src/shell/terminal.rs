@@ -27,7 +27,7 @@ const INTERPRETER_VARIABLES: &str =
 const MAX_NAME_BYTES: usize = 200;
 
 fn environment_failure(context: &Context, detail: String) -> Failure {
-    context.0.report_cause(Cause::NoEnvironment);
+    context.0.set_cause(Cause::NoEnvironment);
     Failure::refused(detail)
 }
 
@@ -125,7 +125,7 @@ impl PreparedCommand {
         }
         self.compare_directory(terminal);
         if terminal.refuses_copy && self.differences.is_copy {
-            context.0.report_cause(Cause::NoDirectory);
+            context.0.set_cause(Cause::NoDirectory);
             return Err(Failure::refused(
                 "the job needs its directory on a shared disk, but the worker has only a copy of the \
                      directory; run the job on a worker that mounts that disk",

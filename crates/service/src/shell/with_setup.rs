@@ -68,7 +68,7 @@ impl ShellService {
         };
         // Report an invalid command before spending time on the setup.
         let command = build_run_command(spec, context)?;
-        let blame_setup = |_: &Failure| context.0.report_cause(Cause::SetupFailed);
+        let blame_setup = |_: &Failure| context.0.set_cause(Cause::SetupFailed);
         // The setup of a resident command installs what its process needs, and is no part of the project.
         let setup_layout = if spec.resident.is_some() { None } else { layout };
         let prepare = || self.prepare(access, setup, setup_layout, method, spec, context);
@@ -254,7 +254,7 @@ impl ShellService {
         lease: &SetupLease,
         context: &Context,
     ) -> Result<PreparedCommand, Failure> {
-        let blame_setup = |_: &Failure| context.0.report_cause(Cause::SetupFailed);
+        let blame_setup = |_: &Failure| context.0.set_cause(Cause::SetupFailed);
         let dir = crate::real_dir(&lease.dir()).map_err(unusable_dir).inspect_err(blame_setup)?;
         let command = self.with_python(command, spec.python.as_deref(), method).inspect_err(blame_setup)?;
         let mut prepared = self.prepare_command(command, method, spec, context)?;

@@ -1,6 +1,6 @@
 //! A simulated client that sets and reads settings, holds leases, and sometimes acts as an operator.
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use mutirao_group::HeldLease;

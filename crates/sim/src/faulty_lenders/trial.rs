@@ -194,7 +194,12 @@ impl BorrowingTrial<'_> {
                     Duration::ZERO,
                     TrialEvent::End(
                         (worker, incarnation, run),
-                        Outcome::Failed { detail: "it was stopped".to_owned(), result: None, retry: true },
+                        Outcome::Failed {
+                            detail: "it was stopped".to_owned(),
+                            result: None,
+                            retry: true,
+                            cause: Cause::Other,
+                        },
                     ),
                 );
             }
@@ -211,7 +216,8 @@ impl BorrowingTrial<'_> {
             }
             LenderDefect::LacksSoftware(code) => {
                 let result = Some(Json::of(&json!({"EXIT": code, "STDERR": "no module named numpy"})));
-                let outcome = Outcome::Failed { detail: format!("exit code {code}"), result, retry: false };
+                let outcome =
+                    Outcome::Failed { detail: format!("exit code {code}"), result, retry: false, cause: Cause::Other };
                 self.schedule(SECOND / 30, TrialEvent::End(key, outcome));
             }
             LenderDefect::SlowLink(duration) => {
@@ -239,10 +245,9 @@ impl BorrowingTrial<'_> {
             TrialEvent::Fetched(key) => self.on_inputs_fetched(key)?,
             TrialEvent::Fails(key, ..) if !self.commands.contains_key(&key) => {}
             TrialEvent::Fails(key, cause, detail) => {
-                self.deliver(key.0, Input::FailureCause(key.2, cause))?;
                 self.handle_event(TrialEvent::End(
                     key,
-                    Outcome::Failed { detail: detail.to_owned(), result: None, retry: true },
+                    Outcome::Failed { detail: detail.to_owned(), result: None, retry: true, cause },
                 ))?;
             }
             TrialEvent::End(key, outcome) => {

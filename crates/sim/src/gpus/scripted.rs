@@ -5,6 +5,7 @@ use std::time::Duration;
 use mutirao_core::Input;
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::{LinkId, Outcome, Output, RunId};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::decode;
 use serde_json::{Value, json};
 
@@ -86,7 +87,7 @@ impl ScriptedLab {
 
     pub(super) fn end_stopped(&mut self, host: HostId, run: RunId) {
         self.running.retain(|(worker, other, _)| (*worker, *other) != (host, run));
-        let outcome = Outcome::Failed { detail: "stopped".into(), result: None, retry: true };
+        let outcome = Outcome::Failed { detail: "stopped".into(), result: None, retry: true, cause: Cause::Other };
         self.deliver(host, Input::Finished { run, outcome });
     }
 }

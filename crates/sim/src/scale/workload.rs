@@ -1,9 +1,8 @@
 //! The workloads for measuring lending, and how an ideal pool would run them.
 
-use std::collections::BinaryHeap;
 use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 use std::time::Duration;
-
 
 use super::{ClusterSize, CompletionTimes};
 use crate::network::HostId;

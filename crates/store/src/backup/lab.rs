@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
-
 use super::snapshot::BackupWriter;
 use super::{BackupLabel, LABEL, invalid, read};
 use crate::identity::IDENTITY;

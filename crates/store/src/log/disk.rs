@@ -4,7 +4,6 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
-
 use crate::state_dir::io_error;
 use crate::{Cipher, DataDir, StateError, disk};
 

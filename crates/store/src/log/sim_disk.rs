@@ -5,7 +5,6 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-
 use super::disk::LogDisk;
 use crate::Cipher;
 

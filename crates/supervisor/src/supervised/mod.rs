@@ -10,8 +10,8 @@ mod reload;
 mod restart;
 mod routes;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::time::{Duration, Instant};
 use std::{env, io, thread};

@@ -133,8 +133,7 @@ impl RunFiles {
             _ if self.is_guest() && is_transient(error) => (Cause::FilesOutOfReach, FILES_OUT_OF_REACH),
             _ => return failure(error),
         };
-        self.shared.mailbox.report_cause(self.run, cause);
-        Failure::broken(format!("{words}: {error}")).into()
+        Outcome::from(Failure::broken(format!("{words}: {error}"))).because(cause)
     }
 }
 
@@ -264,8 +263,8 @@ impl Transfers<'_> {
                     && let Err(exhausted) = limits::probe()
                 {
                     let _ = run_files.stop.recv_timeout(EXHAUSTION_DELAY);
-                    run_files.shared.mailbox.report_cause(id, Cause::HandedBack);
-                    return Failure::broken(limits::explain_exhaustion(&exhausted)).into();
+                    return Outcome::from(Failure::broken(limits::explain_exhaustion(&exhausted)))
+                        .because(Cause::HandedBack);
                 }
                 run_files.failure(&error)
             }))
@@ -444,7 +443,7 @@ fn release_checkout(RunFiles { shared, is_dir_reusable, .. }: &RunFiles, checkou
 }
 
 fn failure(error: &io::Error) -> Outcome {
-    Outcome::Failed { detail: error.to_string(), result: None, retry: is_transient(error) }
+    Outcome::Failed { detail: error.to_string(), result: None, retry: is_transient(error), cause: Cause::Other }
 }
 
 /// Turns an outcome into a failure because outputs were lost, preserving what the run printed.
@@ -455,10 +454,10 @@ fn with_lost_outputs(outcome: Outcome, error: &io::Error) -> Outcome {
             let mut result = result.value();
             let is_command = result.as_object_mut().and_then(|fields| fields.remove("EXIT")).is_some();
             let result = is_command.then(|| Json::of(&result));
-            Outcome::Failed { detail: error.to_string(), result, retry: is_transient(error) }
+            Outcome::Failed { detail: error.to_string(), result, retry: is_transient(error), cause: Cause::Other }
         }
-        Outcome::Failed { detail, result, retry } => {
-            Outcome::Failed { detail: format!("{detail}; {error}"), result, retry }
+        Outcome::Failed { detail, result, retry, cause } => {
+            Outcome::Failed { detail: format!("{detail}; {error}"), result, retry, cause }
         }
     }
 }

@@ -71,8 +71,8 @@ impl RunFiles {
         }
         let run_files = Arc::clone(self);
         workspace.set_start_check(move || match run_files.confirm_start().map_err(|error| run_files.failure(&error)) {
-            Err(Outcome::Failed { detail, retry: true, .. }) => Err(Failure::broken(detail)),
-            Err(Outcome::Failed { detail, .. }) => Err(Failure::refused(detail)),
+            Err(Outcome::Failed { detail, retry: true, cause, .. }) => Err((Failure::broken(detail), cause)),
+            Err(Outcome::Failed { detail, cause, .. }) => Err((Failure::refused(detail), cause)),
             _ => Ok(()),
         });
         true

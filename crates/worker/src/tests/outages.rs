@@ -134,10 +134,9 @@ fn a_job_that_sigterm_ends_is_handed_back_only_by_a_worker_that_stops() {
         if drains {
             harness.worker.drain(harness.now);
         }
-        harness.worker.set_failure_cause(run, cause);
         harness.worker.finished(
             run,
-            Outcome::Failed { detail: detail.into(), result: None, retry: false },
+            Outcome::Failed { detail: detail.into(), result: None, retry: false, cause },
             harness.now,
         );
         harness.collect();

@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-
 use super::Node;
 use super::ports::PortBlock;
 use crate::socket::{POLL_INTERVAL, lock};

@@ -1,8 +1,8 @@
 //! Conformance tests for a master of protocol generation 2026/2. The checker acts as its workers and as a load
 //! generator.
 
-use std::collections::BTreeSet;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 

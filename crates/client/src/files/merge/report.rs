@@ -1,7 +1,7 @@
 //! Tells the user how the merged result differs from that of a *local loop*: a shell loop that would run the same
 //! commands one after another in the current directory.
 
-use std::collections::{BTreeSet, BTreeMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use mutirao_files::project::{CONFLICTS_DIR, PARENT};

@@ -1,7 +1,7 @@
 //! A test bench for engines: one clock, a simulated network, disks that lose unwritten data, and checks of all
 //! invariants.
 
-use std::collections::{VecDeque, BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 

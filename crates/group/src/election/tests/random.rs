@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-
 use super::super::*;
 use super::bench::*;
 use crate::number_from_env;

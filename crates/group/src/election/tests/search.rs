@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::hash::{Hash, Hasher};
 
-
 use super::super::*;
 use super::bench::*;
 

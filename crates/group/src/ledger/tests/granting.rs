@@ -207,7 +207,8 @@ impl LeaseSim {
     fn run(&mut self, steps: u64) -> Result<(), String> {
         for _ in 0..steps {
             let next = self.now + 1000 + self.rng.below(60_000);
-            while let Some(((at, _), event)) = self.events.pop_first_if(|(at, _), _| *at <= next) {
+            while let Some(first) = self.events.first_entry().filter(|first| first.key().0 <= next) {
+                let ((at, _), event) = first.remove_entry();
                 self.now = self.now.max(at);
                 self.deliver(event)?;
                 self.check()?;

@@ -14,7 +14,7 @@ mod successors;
 mod time_left;
 mod wants;
 
-use std::collections::{VecDeque, BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate};
@@ -455,11 +455,11 @@ impl SlotLoans {
         let notice = match ending {
             GuestOutcome::Ok => {
                 let outcome = Outcome::Ok(result.unwrap_or_else(Json::null));
-                SlotNotice::Finished { worker, attempt, outcome, cause, neighbour }
+                SlotNotice::Finished { worker, attempt, outcome, neighbour }
             }
             GuestOutcome::Nok => {
-                let outcome = Outcome::Failed { detail, result, retry };
-                SlotNotice::Finished { worker, attempt, outcome, cause, neighbour }
+                let outcome = Outcome::Failed { detail, result, retry, cause };
+                SlotNotice::Finished { worker, attempt, outcome, neighbour }
             }
             GuestOutcome::Lost => SlotNotice::Lost {
                 attempt,

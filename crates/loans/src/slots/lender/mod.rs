@@ -12,7 +12,7 @@ mod successors;
 mod views;
 mod worker_policy;
 
-use std::collections::{VecDeque, BTreeMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use mutirao_state_machine::attempts::AttemptLoss;
@@ -484,11 +484,12 @@ impl SlotLoans {
     }
 
     /// Handles a worker's report that a guest has finished.
-    pub fn guest_ended(&mut self, worker: &ServerId, attempt: Attempt, outcome: Outcome, cause: Cause, now: Time) {
+    pub fn guest_ended(&mut self, worker: &ServerId, attempt: Attempt, outcome: Outcome, now: Time) {
+        let cause = outcome.cause();
         let key = (attempt, worker.clone());
         let Some(guest) = self.lending.guests.get(&key) else { return };
         let cannot_have_timed_out = now.since(guest.started_at) < guest.timeout;
-        let mut ended = outcomes::from_outcome(key.clone(), outcome, cause, guest.is_command, cannot_have_timed_out);
+        let mut ended = outcomes::from_outcome(key.clone(), outcome, guest.is_command, cannot_have_timed_out);
         let is_sandboxed =
             || self.lending.borrowers[&guest.borrower].partner.grant.as_ref().is_some_and(|it| it.sandboxed);
         if ended.ending == GuestOutcome::Nok && guest.is_command && is_sandboxed() {

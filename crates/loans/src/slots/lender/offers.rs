@@ -5,8 +5,8 @@
 //!
 //! An offered slot is reserved until the borrower uses or returns it, which takes one round trip.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mutirao_conventions::software::{default_python, default_python_for_circles};
@@ -509,8 +509,7 @@ impl SlotLoans {
         if self.policy.keep == 0 {
             return false;
         }
-        let mut shared: BTreeSet<&ServerId> =
-            self.lending.borrowers.values().flat_map(|it| it.shares.keys()).collect();
+        let mut shared: BTreeSet<&ServerId> = self.lending.borrowers.values().flat_map(|it| it.shares.keys()).collect();
         shared.insert(worker);
         healthy.saturating_sub(shared.len()) < self.policy.keep as usize
     }

@@ -32,23 +32,17 @@ pub(super) fn without_result(
 }
 
 /// Converts a worker's outcome into an ENDED message. `is_early` is true if the job's time limit has not expired.
-pub(super) fn from_outcome(
-    key: GuestKey,
-    outcome: Outcome,
-    cause: Cause,
-    is_command: bool,
-    is_early: bool,
-) -> GuestEnded {
-    let (detail, result, retry) = match outcome {
+pub(super) fn from_outcome(key: GuestKey, outcome: Outcome, is_command: bool, is_early: bool) -> GuestEnded {
+    let (detail, result, retry, cause) = match outcome {
         Outcome::Ok(result) => {
             return GuestEnded {
                 result: Some(result),
                 cause: None,
                 detail: None,
-                ..without_result(key, GuestOutcome::Ok, cause, "")
+                ..without_result(key, GuestOutcome::Ok, Cause::Other, "")
             };
         }
-        Outcome::Failed { detail, result, retry } => (detail, result, retry),
+        Outcome::Failed { detail, result, retry, cause } => (detail, result, retry, cause),
     };
     // A command that ran has a result. If there is none, this worker lacks the command's directory, its program or a
     // permission.

@@ -3,7 +3,6 @@
 //!
 //! A successor is not a guest until it starts: it takes no offer, earns no credit, and is not listed to anybody.
 
-
 use std::collections::VecDeque;
 
 use mutirao_wire::series::{SeriesStep, SlotReport};

@@ -7,7 +7,6 @@ use std::time::Duration;
 use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate};
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_state_machine::{Effect, LinkId, Outcome, Output, StateMachine};
-use mutirao_wire::cause::Cause;
 use mutirao_wire::slots::{LoanSide, QualifiedMethod, SlotHello, SlotMessage};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -205,7 +204,7 @@ impl SlotTestCluster {
         let attempt = it.workers[worker].running.remove(nth);
         let worker = it.workers[worker].id.clone();
         match it.slots.is_guest(&worker, &attempt) {
-            true => it.slots.guest_ended(&worker, attempt, outcome, Cause::Other, self.now),
+            true => it.slots.guest_ended(&worker, attempt, outcome, self.now),
             false => it.end(&attempt, worker, &outcome),
         }
         self.settle(master);

@@ -27,7 +27,7 @@ fn sleep() -> ReadyQueueInfo {
 
 fn exit(code: u32) -> Outcome {
     let result = Some(Json::trusted(format!(r#"{{"EXIT":{code}}}"#)));
-    Outcome::Failed { detail: format!("exit code {code}"), result, retry: false }
+    Outcome::Failed { detail: format!("exit code {code}"), result, retry: false, cause: Cause::Other }
 }
 
 /// The number of master `of`'s jobs running on the workers of master `at`.

@@ -11,7 +11,7 @@
 //! answering, the next format is tried immediately, until all have been tried. If it stays silent, the next round uses
 //! the next format. The format that it answers is remembered ([`RequestForm`]).
 
-use std::collections::{VecDeque, BTreeSet};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use mutirao_state_machine::LogLevel;

@@ -1,6 +1,6 @@
 //! Describes batches and their jobs, for the answers to BATCHES and BATCH.
 
-use std::collections::{BTreeSet, BTreeMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;

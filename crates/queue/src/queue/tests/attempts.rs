@@ -55,7 +55,13 @@ fn the_cause_code_survives_a_restart_whatever_the_reason_text() {
             let number = harness.submit(job("shell"));
             harness.written();
             let attempt = harness.start_and_persist(number, "W1").attempt;
-            harness.queue.finish(number, &attempt, &worker("W1"), failed_permanently(detail), cause, harness.now);
+            harness.queue.finish(
+                number,
+                &attempt,
+                &worker("W1"),
+                failed_permanently(detail).because(cause),
+                harness.now,
+            );
             let state = harness.queue.table.get(number).unwrap().stored_state();
             let mut restarted = QueueHarness::durable();
             restarted.queue.restore(stored(number, spec(Duration::ZERO, 4), state, SECOND, SECOND), restarted.now);

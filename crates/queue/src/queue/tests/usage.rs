@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_wire::accounting::AccountKind;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::guests::GuestView;
 use mutirao_wire::timeline::AttemptState;
 use mutirao_wire::{Needs, Original};
@@ -179,7 +180,8 @@ fn every_attempt_counts_with_its_slots_cpu_and_share_of_gpus() {
     let attempt = master.run(number, "hpc-slurm-17", 10);
     master.step(|it| it.queue.on_attempt_lost(&attempt, AttemptLoss::Preempted, "", it.now));
     let attempt = master.run(number, "hpc-slurm-18", 20);
-    let failure = Outcome::Failed { detail: String::new(), result: Some(measured(700)), retry: true };
+    let failure =
+        Outcome::Failed { detail: String::new(), result: Some(measured(700)), retry: true, cause: Cause::Other };
     master.step(|it| it.finish(&attempt, "hpc-slurm-18", failure));
     master.step(|it| it.advance(SECOND * 300));
     master.run(number, "W", 30);

@@ -130,7 +130,7 @@ impl ShellService {
         try_command: impl FnOnce() -> Result<PreparedCommand, Failure>,
         context: &Context,
     ) -> Result<Option<SetupLease>, Failure> {
-        let blame_setup = |_: &Failure| context.0.report_cause(Cause::SetupFailed);
+        let blame_setup = |_: &Failure| context.0.set_cause(Cause::SetupFailed);
         let lease = loop {
             match access.acquire_environment(environment, || context.is_stopped()).inspect_err(blame_setup)? {
                 Some(lease) if lease.products.is_none() => break lease,

@@ -75,7 +75,7 @@ impl ShellService {
             }
         };
         if project.needs_own_path {
-            context.0.report_cause(Cause::NoEnvironment);
+            context.0.set_cause(Cause::NoEnvironment);
             let root = quote(&project.root, 200);
             return Err(Failure::refused(format!("the worker cannot show the project at {root}: {why}; {remedy}")));
         }

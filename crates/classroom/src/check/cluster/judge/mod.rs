@@ -12,7 +12,6 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-
 use self::properties::{ClusterView, REDIRECT_LOOP};
 use super::bypass::Bypass;
 use super::probe::{AnswerContent, ProbeAnswer, ProbedTask};

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-
 use super::super::probe::{AnswerContent, ElectionView, ProbeAnswer, ProbedTask};
 use super::super::schedule::Conditions;
 use super::super::{Node, Text};

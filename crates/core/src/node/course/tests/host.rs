@@ -1,7 +1,7 @@
 //! A test host that runs a node in virtual time and exchanges raw bytes with it. Disk writes complete instantly unless
 //! a test stalls them.
 
-use std::collections::{VecDeque, BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use crate::node::{Input, Node};
