@@ -20,7 +20,7 @@
 //! | `everyday` | retries, lists, results, TERM, a lock and a timetable, from the command line; about five minutes | GNU parallel, pueue, rq, flock, crond of BusyBox |
 //! | `batches commands` | 10,000 times `true` through `each`, with a master and a worker of four slots | `xargs -P 4` |
 //! | `batches sweep` | how often the 100 MB input of 500 jobs crosses the network, with three workers | |
-//! | `batches client` | the peak memory of `node each` for 100,000 and for 1,000,000 inputs | |
+//! | `batches client` | the peak memory of `mutirao each` for 100,000 and for 1,000,000 inputs | |
 //! | `memory` | resident memory per job, with 1,000,000 queued jobs of 64 bytes | |
 //!
 //! gearmand and beanstalkd workers run one job at a time, so concurrency is compared using many workers. Like the other

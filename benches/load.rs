@@ -1,4 +1,4 @@
-//! Measures `node tool load` itself: the accuracy of its figures, and its speed compared with wrk. Linux only.
+//! Measures `mutirao tool load` itself: the accuracy of its figures, and its speed compared with wrk. Linux only.
 //!
 //! ```text
 //!   cargo bench --bench load                    all, under a minute

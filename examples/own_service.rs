@@ -3,8 +3,8 @@
 //! ```sh
 //! node --port 9101                                         # a master
 //! cargo run --example own_service -- 127.0.0.1:9101        # this worker
-//! node submit anagrams.run '{"word":"listen"}' --wait
-//! node call 127.0.0.1:9101 anagrams.run '{"word":"evil"}'
+//! mutirao submit anagrams.run '{"word":"listen"}' --wait
+//! mutirao call 127.0.0.1:9101 anagrams.run '{"word":"evil"}'
 //! ```
 //!
 //! Implement [`Service`] and add it to a worker, which then offers it alongside the built-in services for jobs and

@@ -1,10 +1,10 @@
 #!/bin/sh
 # Installs and starts the services of mutirão on this machine: sudo sh install.sh [PROGRAM]
 #
-# A service is installed if its configuration is beside this script, as `node admin setup` writes it, or already in /etc.
-# PROGRAM is by default the file `mutirao` beside this script, or else the installed one. A later run replaces the
-# program, units, tokens and certificates. It keeps configuration and state, and restarts nothing for a renewal.
-# Where the Debian package is installed, its program and units are used, unless this script has installed its own before.
+# A service is installed if its configuration is beside this script, as `mutirao admin setup` writes it, or already in
+# /etc. PROGRAM is by default the file `mutirao` beside this script, or else the installed one. A later run replaces the
+# program, units, tokens and certificates. It keeps configuration and state, and restarts nothing for a renewal. Where
+# the Debian package is installed, its program and units are used, unless this script has installed its own before.
 # shellcheck disable=SC2086 # Roles and units are fixed words.
 set -eu
 here=$(dirname -- "$0")

@@ -1,4 +1,4 @@
-//! Measures the cost of a large `node each` batch: time per command, bytes transferred for its input, and client
+//! Measures the cost of a large `mutirao each` batch: time per command, bytes transferred for its input, and client
 //! memory.
 //!
 //! Each measurement is a bash script, as in [`super::everyday`].
@@ -42,7 +42,7 @@ fn update(options: &BenchOptions, node: &Path, targets: &mut Targets) -> Result<
     Ok(json!({"jobs": jobs, "percent": percent}))
 }
 
-/// Compares `node each` with xargs. Both start `sh -c` for each input, four at a time.
+/// Compares `mutirao each` with xargs. Both start `sh -c` for each input, four at a time.
 fn commands(options: &BenchOptions, node: &Path, targets: &mut Targets) -> Result<Value, BenchError> {
     let jobs = if options.smoke { 20 } else { 10_000 };
     let mut pairs = Vec::new();

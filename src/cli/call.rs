@@ -1,4 +1,4 @@
-//! `node call`: calls a service and prints the result; without a service, lists the available ones.
+//! `mutirao call`: calls a service and prints the result; without a service, lists the available ones.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::output::table::{self, TableColumns};
 
-/// Options of `node call`.
+/// Options of `mutirao call`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 #[command(mut_arg("connection_timeout", |arg| crate::cli::node_args::as_patience(arg).default_value("5").help(TIMEOUT_HELP)))]

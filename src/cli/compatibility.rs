@@ -1,7 +1,8 @@
 //! Checks that the parser still has every documented command, argument and option of the latest release.
 //!
-//! Its `flags.txt` in `tests/compatibility` has one line per command, such as `node job ls`, followed by one indented
-//! line per argument or option. That line has the syntax as shown in the help, and then notes, separated by two spaces.
+//! Its `flags.txt` in `tests/compatibility` has one line per command, such as `mutirao job ls`, followed by one
+//! indented line per argument or option. That line has the syntax as shown in the help, and then notes, separated by
+//! two spaces.
 //!
 //! ```text
 //!    -p, --port <PORT>  [default: 8000]  [env: NODE_PORT]  [values: 80, 8000]  [hidden]

@@ -1,4 +1,4 @@
-//! The arguments of `node tool cluster`, `node demo` and `node tool webserver`.
+//! The arguments of `mutirao tool cluster`, `mutirao demo` and `mutirao tool webserver`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use mutirao_wire::InvalidInput;
 use super::class::course;
 use super::node::run_args::LendingRuleArg;
 
-/// Options of `node demo`.
+/// Options of `mutirao demo`.
 #[derive(Args, Debug)]
 pub(super) struct DemoArgs {
     /// Open the dashboard in a browser instead, and keep the cluster busy until Ctrl-C
@@ -34,7 +34,7 @@ pub(super) struct DemoArgs {
     lending: LendingRuleArg,
 }
 
-/// Options of `node tool cluster`.
+/// Options of `mutirao tool cluster`.
 #[derive(Args, Clone, Debug, PartialEq)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct ClusterArgs {
@@ -215,7 +215,7 @@ impl DemoArgs {
     }
 }
 
-/// The `node tool cluster` options that `node demo --web` is shorthand for.
+/// The `mutirao tool cluster` options that `mutirao demo --web` is shorthand for.
 const WEB_DEMO: &[&str] = &["--nodes", "2"];
 
 /// Parses `typed` as the arguments of another command.

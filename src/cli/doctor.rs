@@ -1,4 +1,4 @@
-//! `node doctor`: prints the findings of [`mutirao_doctor`].
+//! `mutirao doctor`: prints the findings of [`mutirao_doctor`].
 
 use clap::Args;
 use mutirao_cli_support::CliResult;
@@ -11,7 +11,7 @@ use crate::cli::exit;
 use crate::cli::node_args::NodeArgs;
 use crate::cli::output::command_output::CommandOutput;
 
-/// Options of `node doctor`.
+/// Options of `mutirao doctor`.
 #[derive(Args, Debug)]
 #[command(mut_arg("connection_timeout", |arg| arg.default_value("4.5").help("Time limit for all checks; a third per reply")))]
 pub(crate) struct DoctorArgs {

@@ -1,7 +1,7 @@
 //! The program's exit codes. Each code has exactly one meaning.
 //!
-//! `node submit --wait shell.run -- command` and `node lock run name -- command` instead exit with the code of the
-//! command, or with 128 plus the signal number. If something else failed, they report it on standard error.
+//! `mutirao submit --wait shell.run -- command` and `mutirao lock run name -- command` instead exit with the code of
+//! the command, or with 128 plus the signal number. If something else failed, they report it on standard error.
 
 pub use mutirao_cli_support::exit::{
     FAILURE, INTERRUPTED, NOT_OBTAINED, OK, PORT_TAKEN, STATE_IN_USE, STATE_UNUSABLE, TABLE, UNFINISHED, USAGE,

@@ -1,4 +1,4 @@
-//! `node history`: searches the finished jobs and past events of all masters, or reports their usage.
+//! `mutirao history`: searches the finished jobs and past events of all masters, or reports their usage.
 
 mod usage;
 
@@ -25,7 +25,7 @@ use crate::cli::submit::work::parse_service;
 /// The number of entries per line of JSON when searches are merged.
 const MERGED_PAGE: usize = 25;
 
-/// Options of `node history`.
+/// Options of `mutirao history`.
 #[derive(Args, Debug)]
 pub(crate) struct HistoryArgs {
     /// The id of a job, loan, worker or node, its first four or more characters, or a name

@@ -1,5 +1,5 @@
-//! `node make`: runs a Makefile's recipes on the cluster. It executes GNU make with a hook that turns each recipe line
-//! into `node submit --wait`.
+//! `mutirao make`: runs a Makefile's recipes on the cluster. It executes GNU make with a hook that turns each recipe
+//! line into `mutirao submit --wait`.
 //!
 //! Setting `SHELL` on the command line would override the Makefile's own setting. Instead, the hook prepends a script
 //! to the final `.SHELLFLAGS`, so the Makefile's shell runs that script with the original command as its arguments.
@@ -52,7 +52,7 @@ const SIGTERM: i32 = 15;
 
 const TARGET_VARIABLE: &str = "MUTIRAO_MAKE_TARGET";
 
-/// The environment variable that holds the directory in which `node make` was run.
+/// The environment variable that holds the directory in which `mutirao make` was run.
 const TOP_DIR_VARIABLE: &str = "MUTIRAO_MAKE_TOP";
 
 /// The environment variable that holds fingerprints of the user's variables that `--inherit-env` omits. They are taken
@@ -62,7 +62,7 @@ const OMITTED_VARIABLE: &str = "MUTIRAO_MAKE_OMITTED";
 /// Each machine has its own copy of these directories.
 const MACHINE_LOCAL_DIRS: [&str; 7] = ["/tmp", "/var", "/run", "/dev/shm", "/etc", "/opt", "/usr"];
 
-/// Options of `node make`.
+/// Options of `mutirao make`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct MakeArgs {

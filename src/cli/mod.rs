@@ -112,7 +112,7 @@ fn run_command() -> CliResult {
         return Err(CommandError::usage(option_source::with_sources(&error.0, None)));
     }
     // Don't reap orphans if the command waits for its own children. The reaper would steal their exit status, such as
-    // that of the reload command in `node proxy export`.
+    // that of the reload command in `mutirao proxy export`.
     #[cfg(target_os = "linux")]
     if !command.waits_for_children() {
         mutirao_process::tree::adopt_orphans();

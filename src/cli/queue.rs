@@ -1,4 +1,4 @@
-//! `node queue`: shows how the queues share the workers, and sets their weights and limits.
+//! `mutirao queue`: shows how the queues share the workers, and sets their weights and limits.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::output::table::{TableColumns, grid};
 
-/// Options of `node queue ls`.
+/// Options of `mutirao queue ls`.
 #[derive(Args, Debug)]
 pub(crate) struct QueueArgs {
     /// A queue, or a batch that was submitted without --queue [default: all that are in use]
@@ -38,7 +38,7 @@ pub(crate) struct QueueArgs {
     scope: MasterScopeArgs,
 }
 
-/// Options of `node queue set`.
+/// Options of `mutirao queue set`.
 #[derive(Args, Debug)]
 #[command(group = ArgGroup::new("change").args(["weight", "limit"]).multiple(true).required(true))]
 pub(crate) struct QueueSetArgs {

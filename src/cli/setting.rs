@@ -1,4 +1,4 @@
-//! `node setting set` and `node setting ls`: settings that all masters of a group share.
+//! `mutirao setting set` and `mutirao setting ls`: settings that all masters of a group share.
 
 use clap::Subcommand;
 use mutirao_wire::text::printable;

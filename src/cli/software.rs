@@ -1,5 +1,5 @@
-//! `node tool software` and `node tool conda`, and progress reporting for `--software` and `--conda`. Long steps are
-//! shown on standard error, as a spinner on a terminal and as periodic lines otherwise.
+//! `mutirao tool software` and `mutirao tool conda`, and progress reporting for `--software` and `--conda`. Long steps
+//! are shown on standard error, as a spinner on a terminal and as periodic lines otherwise.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ static FAILURE_NOTE: OnceLock<String> = OnceLock::new();
 const FIRST_LINE_SECS: u64 = 1;
 const LINE_INTERVAL_SECS: u64 = 10;
 
-/// Options of `node tool conda`.
+/// Options of `mutirao tool conda`.
 #[derive(Args, Debug)]
 pub(crate) struct CondaArgs {
     /// An environment.yml, or a list of conda packages
@@ -48,7 +48,7 @@ pub(crate) struct CondaArgs {
     project: Option<PathBuf>,
 }
 
-/// Options of `node tool software`.
+/// Options of `mutirao tool software`.
 #[derive(Args, Debug)]
 pub(crate) struct SoftwareArgs {
     /// A project, a file of requirements, a script, or an installed environment, as for --software

@@ -1,4 +1,4 @@
-//! `node status`: shows a node's identity, load and peers.
+//! `mutirao status`: shows a node's identity, load and peers.
 
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,7 @@ const MAX_ENTRIES: usize = if cfg!(test) { 1000 } else { 100_000 };
 /// Time limit for the answer to `HELLO`. Other implementations often ignore unknown tasks.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Options of `node status`.
+/// Options of `mutirao status`.
 #[derive(Args, Debug)]
 #[command(mut_arg("connection_timeout", |arg| arg.default_value("5")))]
 pub(crate) struct StatusArgs {

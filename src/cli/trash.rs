@@ -1,4 +1,4 @@
-//! `node trash`: lists and deletes the old versions of the files that commands have replaced or removed.
+//! `mutirao trash`: lists and deletes the old versions of the files that commands have replaced or removed.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! `node batch undo` and `node job undo`: restore the user's files from the trash, without contacting a master.
+//! `mutirao batch undo` and `mutirao job undo`: restore the user's files from the trash, without contacting a master.
 
 use std::num::NonZeroUsize;
 use std::path::Path;
@@ -23,7 +23,7 @@ use crate::cli::submit::work::parse_job_names;
 
 const SHARED_DIR_NOTE: &str = "undo cannot restore files that jobs wrote directly to a shared directory";
 
-/// Options of `node batch undo`.
+/// Options of `mutirao batch undo`.
 #[derive(Args, Debug)]
 pub(crate) struct BatchUndoArgs {
     /// The names of the batches, the latest first; `last` is the latest one in this directory
@@ -38,7 +38,7 @@ pub(crate) struct BatchUndoArgs {
     common: UndoArgs,
 }
 
-/// Options of `node job undo`.
+/// Options of `mutirao job undo`.
 #[derive(Args, Debug)]
 pub(crate) struct JobUndoArgs {
     /// Ids of the jobs, the latest first; `last` is the latest one that saved files in this directory

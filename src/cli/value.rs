@@ -1,4 +1,4 @@
-//! `node value set`, `show`, `watch` and `ls`: access the key-value store shared by all masters.
+//! `mutirao value set`, `show`, `watch` and `ls`: access the key-value store shared by all masters.
 
 use std::ffi::OsString;
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! `node why`: explains the state of a job, worker, peer, loan or app, such as why a job is waiting. Without an
+//! `mutirao why`: explains the state of a job, worker, peer, loan or app, such as why a job is waiting. Without an
 //! argument, it lists the latest decisions. Names and abbreviated ids are resolved through the node's listings.
 
 use std::time::Duration;
@@ -32,7 +32,7 @@ use crate::cli::{app, batch, loan};
 /// Longest text of a decision that is shown, in characters.
 const MAX_DECISION_CHARS: usize = 2048;
 
-/// Options of `node why`.
+/// Options of `mutirao why`.
 #[derive(Args, Debug)]
 pub(crate) struct WhyArgs {
     #[command(flatten)]

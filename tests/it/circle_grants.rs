@@ -12,7 +12,7 @@ fn submit(borrower: &Account, job: &str) -> String {
     borrower.ok(&format!("node submit --neighbours --needs desk --attempts 1 {job} >job; cut -d ' ' -f 1 job"))
 }
 
-/// Runs a command on the owner's machine, and returns the output of `node job show` once it has finished.
+/// Runs a command on the owner's machine, and returns the output of `mutirao job show` once it has finished.
 fn run_to_end(borrower: &Account, line: &str) -> String {
     let job = submit(borrower, &format!("-- sh -c '{line}'"));
     wait_within(GUEST_DEADLINE, line, || {

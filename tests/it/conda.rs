@@ -1,4 +1,4 @@
-//! Tests `node each --conda` on real workers, with the packages from `tests/fixtures/conda_channel.py`.
+//! Tests `mutirao each --conda` on real workers, with the packages from `tests/fixtures/conda_channel.py`.
 #![cfg(target_os = "linux")]
 
 use std::collections::HashSet;
@@ -25,7 +25,7 @@ fn set_up_conda(user: &Account, packages: &str) {
     fs::write(user.path("env.yml"), file).unwrap();
 }
 
-/// Runs `node each --conda` and returns the jobs' output. The deadline is long enough for guests.
+/// Runs `mutirao each --conda` and returns the jobs' output. The deadline is long enough for guests.
 fn each(user: &Account, rest: &str) -> String {
     let mut client =
         TestProcess::spawn(&mut user.shell(&format!("node each -k --conda env.yml {rest} >.jobs 2>.said")));

@@ -1,5 +1,5 @@
-//! Runs `node tool cluster`, `node demo` and `node loan ls` as real processes, and checks their output, that no job is
-//! lost, and that no process is left behind.
+//! Runs `mutirao tool cluster`, `mutirao demo` and `mutirao loan ls` as real processes, and checks their output, that
+//! no job is lost, and that no process is left behind.
 //!
 //! A cluster's processes are found by the name of its directory on their command lines, so these tests only run on
 //! Linux.
@@ -48,7 +48,7 @@ impl Drop for ClusterPermit {
     }
 }
 
-/// A running `node tool cluster` with its temporary directory.
+/// A running `mutirao tool cluster` with its temporary directory.
 struct DemoProcess {
     process: TestProcess,
     dir: TempDir,

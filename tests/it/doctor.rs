@@ -1,4 +1,4 @@
-//! Tests the problems that `node doctor` diagnoses.
+//! Tests the problems that `mutirao doctor` diagnoses.
 
 use std::net::UdpSocket;
 use std::time::UNIX_EPOCH;
@@ -12,7 +12,7 @@ use crate::support::tap::Tap;
 use crate::support::wait::wait_ok;
 use crate::support::{FakePeer, NodeProcess, wait_for, wait_until};
 
-/// Reruns `node doctor` until it reports a finding that contains `text`. `kind` is the expected check and level,
+/// Reruns `mutirao doctor` until it reports a finding that contains `text`. `kind` is the expected check and level,
 /// separated by a space.
 pub(crate) fn finds(site: &SecuredDir, arguments: &str, kind: &str, text: &str) {
     let (check, level) = kind.split_once(' ').unwrap();

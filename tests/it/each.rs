@@ -1,4 +1,4 @@
-//! Tests `node each` with real processes: streaming input, resuming runs, and the options shared with GNU parallel.
+//! Tests `mutirao each` with real processes: streaming input, resuming runs, and the options shared with GNU parallel.
 
 use std::fs;
 use std::io::{PipeWriter, Write};

@@ -1,5 +1,5 @@
-//! Tests that `node each --input . --output .` either leaves the project as a local shell loop would, or explains why
-//! it cannot.
+//! Tests that `mutirao each --input . --output .` either leaves the project as a local shell loop would, or explains
+//! why it cannot.
 
 use std::process::Command;
 

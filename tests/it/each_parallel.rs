@@ -1,4 +1,4 @@
-//! Runs command lines with GNU parallel and with `node each`, and compares exit codes, output and files.
+//! Runs command lines with GNU parallel and with `mutirao each`, and compares exit codes, output and files.
 //! In each line, `P` stands for either program with `-k`.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Tests the HISTORY task and `node history` with real masters and workers.
+//! Tests the HISTORY task and `mutirao history` with real masters and workers.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,7 +19,7 @@ fn entries(master: &TestMaster, mut query: Value) -> Vec<Value> {
     answer["ENTRIES"].as_array().unwrap_or_else(|| panic!("{answer}")).clone()
 }
 
-/// Standard output and standard error of `node history`.
+/// Standard output and standard error of `mutirao history`.
 fn history(master: &TestMaster, options: &[&str]) -> [String; 2] {
     exits(0, master.node.command("history").args(options)).into()
 }
@@ -143,7 +143,7 @@ fn a_loan_is_found_on_both_masters_by_its_id_and_its_worker() {
     }
 }
 
-/// The kind, name and jobs of each row of `node history --usage --csv`.
+/// The kind, name and jobs of each row of `mutirao history --usage --csv`.
 fn usage(master: &TestMaster) -> Vec<String> {
     let [out, _] = history(master, &["--usage", "--csv"]);
     out.lines().skip(1).map(|row| row.split(',').take(3).collect::<Vec<_>>().join(" ")).collect()

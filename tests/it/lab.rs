@@ -1,4 +1,4 @@
-//! `node up`, `down`, `invite` and `join`, with real processes on loopback. `tests/root/joining.rs` uses several
+//! `mutirao up`, `down`, `invite` and `join`, with real processes on loopback. `tests/root/joining.rs` uses several
 //! machines.
 #![cfg(target_os = "linux")]
 

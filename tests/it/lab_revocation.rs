@@ -1,4 +1,4 @@
-//! What `node admin revoke` stops on the revoked machine, with real processes.
+//! What `mutirao admin revoke` stops on the revoked machine, with real processes.
 #![cfg(target_os = "linux")]
 
 use std::fs;

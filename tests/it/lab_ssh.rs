@@ -1,4 +1,4 @@
-//! `node invite --ssh`, with a script in place of `ssh`. `.ci/run ssh` uses a real server and several machines.
+//! `mutirao invite --ssh`, with a script in place of `ssh`. `.ci/run ssh` uses a real server and several machines.
 #![cfg(target_os = "linux")]
 
 use serde_json::Value;

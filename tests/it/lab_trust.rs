@@ -1,4 +1,4 @@
-//! A plain `node invite`, which adds a worker and gives away no account, and `node invite --trust`.
+//! A plain `mutirao invite`, which adds a worker and gives away no account, and `mutirao invite --trust`.
 #![cfg(target_os = "linux")]
 
 use crate::lab::{LOCAL, invited, lab};

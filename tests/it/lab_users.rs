@@ -1,4 +1,4 @@
-//! `node invite --user`: people whose commands are sandboxed, and who see only their own jobs.
+//! `mutirao invite --user`: people whose commands are sandboxed, and who see only their own jobs.
 #![cfg(target_os = "linux")]
 
 use crate::lab::{LOCAL, invited, lab};

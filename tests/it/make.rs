@@ -1,4 +1,4 @@
-//! Compares `node make` with plain GNU make.
+//! Compares `mutirao make` with plain GNU make.
 #![cfg(target_os = "linux")]
 
 use std::fs;

@@ -1,4 +1,4 @@
-//! `node top` and `node demo --page` as real processes.
+//! `mutirao top` and `mutirao demo --page` as real processes.
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! Tests rerunning `node up` while jobs are running, and the settings that a lab preserves across reboots and upgrades.
+//! Tests rerunning `mutirao up` while jobs are running, and the settings that a lab preserves across reboots and
+//! upgrades.
 #![cfg(target_os = "linux")]
 
 use super::lab::lab;

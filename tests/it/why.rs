@@ -400,7 +400,7 @@ fn a_job_waits_because_the_only_worker_is_promised_to_another_master() {
     );
 }
 
-/// The output of `node why`.
+/// The output of `mutirao why`.
 fn printed(about: &str, address: &str) -> String {
     succeeds(&mut command(["why", about, "--to", address]))
 }

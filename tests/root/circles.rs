@@ -16,7 +16,7 @@ struct CircleLab<'a> {
 }
 
 impl<'a> CircleLab<'a> {
-    /// Starts a lab by running `line`, which is `node up` or the join command from an invitation.
+    /// Starts a lab by running `line`, which is `mutirao up` or the join command from an invitation.
     fn start(name: &'a str, user: u32, machine: &'a NetnsMachine, line: &str) -> CircleLab<'a> {
         let lab = CircleLab { name, account: Account::unprivileged(name, user), machine };
         lab.ok(&format!("{line} --slots 1 --grace 1 --has {name}"));

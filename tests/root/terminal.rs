@@ -1,5 +1,5 @@
-//! Compares `node each` with a bash loop. Either the results are equal, or `node each` suggests an option that makes
-//! them equal.
+//! Compares `mutirao each` with a bash loop. Either the results are equal, or `mutirao each` suggests an option that
+//! makes them equal.
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! A temporary user account (a home directory) in which tests run `node up`. Its nodes are stopped when it is dropped.
+//! A temporary user account (a home directory) in which tests run `mutirao up`. Its nodes are stopped when it is
+//! dropped.
 //!
 //! Stubs replace the system's `systemctl` and `crontab`, so that no test installs anything that starts at boot.
 #![cfg(target_os = "linux")]
@@ -99,7 +100,7 @@ impl Account {
         wait_ok(lines, || self.run(lines).map(drop));
     }
 
-    /// Returns the join command printed by `node invite`.
+    /// Returns the join command printed by `mutirao invite`.
     pub(crate) fn invite(&self, options: &str) -> String {
         self.ok(&format!("node invite {options}")).replacen("mutirao ", "node ", 1)
     }

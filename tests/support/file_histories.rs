@@ -1,4 +1,4 @@
-//! Random histories of a project: `node each` commands that merge or save files, edits by the user, Ctrl-C and
+//! Random histories of a project: `mutirao each` commands that merge or save files, edits by the user, Ctrl-C and
 //! `kill -9`. A seed chooses them. These invariants are checked after each run:
 //!
 //! 1. An undo restores every file to its state before the run, and a redo to its state after the run.

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use socket2::{Domain, Socket, Type};
 
 /// The range of test ports. It lies below the ephemeral range (from 32768 on Linux), so that an outgoing connection
-/// cannot take the port of a node that is about to start. It is also below 28000, where the ports of `node demo` begin.
+/// cannot take the port of a node that is about to start. It is also below 28000, where the ports of `mutirao demo`
+/// begin.
 const FIRST: u16 = 10_000;
 const COUNT: u16 = 17_000;
 

@@ -10,7 +10,7 @@ use super::process::{TestProcess, command};
 use super::server::TestServer;
 use super::web::{self, HttpConn, HttpMessage};
 
-/// A running `node proxy`.
+/// A running `mutirao proxy`.
 pub(crate) struct ProxyProcess {
     pub(crate) process: TestProcess,
     pub(crate) port: u16,

@@ -1,4 +1,4 @@
-//! The lines of JSON in which `node submit --file --wait` reports each job of its file.
+//! The lines of JSON in which `mutirao submit --file --wait` reports each job of its file.
 
 use mutirao_client::engine::results::CollectedJob;
 use mutirao_wire::{JobId, Json};

@@ -2,8 +2,6 @@
 //!
 //! The columns are known only once all outputs are, so the outputs are buffered in a `SpillMap`. Cells are escaped so
 //! that a spreadsheet never treats one as a formula.
-//!
-//! A *run* is one submission of jobs by `node each` or `node submit --file`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

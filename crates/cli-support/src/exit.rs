@@ -1,7 +1,7 @@
 //! The program's exit codes. Each code has exactly one meaning.
 //!
-//! `node submit --wait shell.run -- command` and `node lock run name -- command` instead exit with the code of the
-//! command, or with 128 plus the signal number. If something else failed, they report it on standard error.
+//! `mutirao submit --wait shell.run -- command` and `mutirao lock run name -- command` instead exit with the code of
+//! the command, or with 128 plus the signal number. If something else failed, they report it on standard error.
 
 /// Success, which includes a node that shut down gracefully on request.
 pub const OK: u8 = 0;
@@ -17,9 +17,9 @@ pub const STATE_IN_USE: u8 = 4;
 pub const STATE_UNUSABLE: u8 = 5;
 /// The job has not finished yet, or did not finish within the `--wait` timeout. It keeps running.
 pub const UNFINISHED: u8 = 6;
-/// No test case of `node class check` failed, but most could not be run or were inconclusive.
+/// No test case of `mutirao class check` failed, but most could not be run or were inconclusive.
 pub const NOT_REACHED: u8 = 7;
-/// `node lock run --within` did not obtain the lease in time, and did not start the command. This is `EX_TEMPFAIL`.
+/// `mutirao lock run --within` did not obtain the lease in time, and did not start the command. This is `EX_TEMPFAIL`.
 pub const NOT_OBTAINED: u8 = 75;
 /// Aborted by Ctrl-C (for a node, by a second Ctrl-C). This is the shell's code for SIGINT.
 pub const INTERRUPTED: u8 = 130;

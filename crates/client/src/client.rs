@@ -179,7 +179,7 @@ impl Client {
     /// Waits for a job with files to finish, successfully or not, and saves all its outputs in `dir`. The directory is
     /// created if necessary, and files with the same names are replaced. A file edited since an earlier download is
     /// kept as `.NAME.edited-1`, and an identical file is not fetched again. Other old versions go to the trash, from
-    /// which `node job undo` restores them.
+    /// which `mutirao job undo` restores them.
     pub fn download(&mut self, job: &JobId, dir: impl AsRef<Path>) -> Result<JobView, Error> {
         let job = self.wait_for_job(job, None, Watch::No, &mut |_| ())?;
         let outputs = JobOutputs::new(&self.node, &job.job_id, job.result.as_ref(), Default::default());

@@ -1,4 +1,5 @@
-//! Builds the [`ClusterState`] of a whole cluster, which the dashboard and `node top` display. Nothing here does I/O.
+//! Builds the [`ClusterState`] of a whole cluster, which the dashboard and `mutirao top` display. Nothing here does
+//! I/O.
 //!
 //! ```text
 //!   answers of masters ──> collector, survey ──> compose, work, attention ──> ClusterState

@@ -1,5 +1,5 @@
-//! Captures the JSON lines that pass through the relay in front of a master, with which `node demo` shows real protocol
-//! traffic.
+//! Captures the JSON lines that pass through the relay in front of a master, with which `mutirao demo` shows real
+//! protocol traffic.
 //!
 //! The master advertises the relay's address, so every other node reaches it this way.
 

@@ -1,9 +1,9 @@
-//! Runs whole clusters as local processes. `node tool cluster` starts masters and workers, and gives the first master
-//! more jobs than it has workers. With `--nodes`, [`web`] runs web servers instead. `node demo` demonstrates the
-//! course's four sprints, and then benchmarks such a cluster.
+//! Runs whole clusters as local processes. `mutirao tool cluster` starts masters and workers, and gives the first
+//! master more jobs than it has workers. With `--nodes`, [`web`] runs web servers instead. `mutirao demo` demonstrates
+//! the course's four sprints, and then benchmarks such a cluster.
 //!
 //! ```text
-//!   node tool cluster, node demo
+//!   mutirao tool cluster, mutirao demo
 //!       │   plan      names and options of all nodes           runner    starts, kills, observes and ends the nodes
 //!       │   polling   state and events of each master          jobs      submits the jobs, and counts the results
 //!       │   phases    which phases of a loan were seen         merge     sorts log lines of all nodes by time
@@ -49,8 +49,8 @@ pub fn run(options: &ClusterOptions) -> CliResult {
     runner::run(plan, &mut printer::Printer::stdout(), &signals()?)
 }
 
-/// Runs `node demo`: demonstrates the sprints and benchmarks the lending rule. With `page`, it runs a cluster for the
-/// dashboard instead.
+/// Runs `mutirao demo`: demonstrates the sprints and benchmarks the lending rule. With `page`, it runs a cluster for
+/// the dashboard instead.
 pub fn demo(rule: DemoLendingRule, page: bool) -> CliResult {
     let signals = signals()?;
     if page {

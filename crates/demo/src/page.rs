@@ -1,4 +1,4 @@
-//! The output of `node demo --page`, which prints the dashboard's address and opens it in a browser.
+//! The output of `mutirao demo --page`, which prints the dashboard's address and opens it in a browser.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;

@@ -130,7 +130,7 @@ pub struct ClusterPlan {
 }
 
 impl ClusterPlan {
-    /// Creates the plan of `node tool cluster`. The error names the invalid option.
+    /// Creates the plan of `mutirao tool cluster`. The error names the invalid option.
     pub fn new(options: &ClusterOptions) -> Result<ClusterPlan, InvalidInput> {
         let mut plan = ClusterPlan {
             masters: options.masters as usize,
@@ -170,7 +170,7 @@ impl ClusterPlan {
         Ok(plan)
     }
 
-    /// Creates the plan for the benchmark in `node demo`, which normally takes about five seconds.
+    /// Creates the plan for the benchmark in `mutirao demo`, which normally takes about five seconds.
     pub(super) fn for_tour(rule: DemoLendingRule) -> ClusterPlan {
         // The threshold rule needs a long queue before anything happens.
         let (jobs, job_ms) = if rule == DemoLendingRule::Slots { (24, 200) } else { (120, 100) };
@@ -185,7 +185,7 @@ impl ClusterPlan {
         }
     }
 
-    /// Creates the plan of `node demo --page`. The loans of each wave last about 15 s.
+    /// Creates the plan of `mutirao demo --page`. The loans of each wave last about 15 s.
     pub(super) fn for_dashboard(rule: DemoLendingRule) -> ClusterPlan {
         let options =
             ClusterOptions { masters: 3, workers: 3, jobs: 120, job_ms: 1000, rule, ..ClusterOptions::default() };

@@ -1,4 +1,4 @@
-//! Output of `node tool cluster`: the merged logs with one colour for each node, and the state of the masters.
+//! Output of `mutirao tool cluster`: the merged logs with one colour for each node, and the state of the masters.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -86,7 +86,7 @@ fn is_job_success(text: &str) -> bool {
     worker_of_success(text).is_some()
 }
 
-/// The output of `node tool cluster`.
+/// The output of `mutirao tool cluster`.
 impl Presenter for Printer {
     fn show(&mut self, plan: &ClusterPlan, at: Duration, item: &OutputItem) -> io::Result<()> {
         match item {

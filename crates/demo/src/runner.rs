@@ -6,7 +6,7 @@
 //!      └ fails after 60 s                                └ also ends on --for, Ctrl-C, or death of the first master
 //! ```
 //!
-//! The benchmark in `node demo` submits the jobs twice. The first round is `LOCAL`, and measures the baseline time
+//! The benchmark in `mutirao demo` submits the jobs twice. The first round is `LOCAL`, and measures the baseline time
 //! without borrowing.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -1,5 +1,5 @@
-//! Prints the output of `node demo`, wrapped to 80 columns. On a terminal, it pauses after each line to give the user
-//! time to read.
+//! Prints the output of `mutirao demo`, wrapped to 80 columns. On a terminal, it pauses after each line to give the
+//! user time to read.
 //!
 //! Time spent waiting for nodes counts towards these pauses, so slow nodes do not make them longer.
 

@@ -1,4 +1,4 @@
-//! The first part of `node demo`: the four sprints of the course, in six steps that each fit a screen of 24 rows.
+//! The first part of `mutirao demo`: the four sprints of the course, in six steps that each fit a screen of 24 rows.
 //!
 //! Each step acts on the nodes, waits for the result, and prints the protocol messages that show it. All messages are
 //! real traffic between the nodes, or between the demo and a node.

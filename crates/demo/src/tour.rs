@@ -1,4 +1,4 @@
-//! The last part of `node demo`: a lending benchmark. Each phase of the loan is shown with a caption and the
+//! The last part of `mutirao demo`: a lending benchmark. Each phase of the loan is shown with a caption and the
 //! corresponding log line.
 //!
 //! The captions are printed after the run, because a pause for the reader would distort the measured times.

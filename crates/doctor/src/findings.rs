@@ -1,4 +1,4 @@
-//! Evaluates the observations of `node doctor`. Every warning and problem comes with a solution. The judgements
+//! Evaluates the observations of `mutirao doctor`. Every warning and problem comes with a solution. The judgements
 //! that the dashboard shares are in [`mutirao_dashboard::health`].
 
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! The read-only checks of `node doctor`, on this machine, on a node (the *target*) and on a sample of its peers.
+//! The read-only checks of `mutirao doctor`, on this machine, on a node (the *target*) and on a sample of its peers.
 //!
 //! The checks run concurrently under one deadline. The user's token is only sent to the target, because a misconfigured
 //! peer address could belong to anyone. This module collects the data, and `findings` evaluates it. `machine` checks

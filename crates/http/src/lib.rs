@@ -12,9 +12,9 @@
 //!   tasks, rpc, status, redirect, tokens, values, files, dashboard, documents  the handlers
 //!   cluster_nodes  lists the nodes of the whole cluster;  forwarding: the requests that a worker forwards to its master
 //!   openapi     describes the routes;  probe: caches the response to /health
-//!   class       the few routes of `node class supervisor`
+//!   class       the few routes of `mutirao class supervisor`
 //!   servers     other HTTP servers that have registered here;  proxies: the proxies that poll for them
-//!   gate        access control for the routes of `node proxy`
+//!   gate        access control for the routes of `mutirao proxy`
 //! ```
 
 mod answers;

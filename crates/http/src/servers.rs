@@ -154,7 +154,7 @@ pub(super) struct HttpEndpoint {
     pub(super) service: Option<ServiceName>,
     pub(super) load: Option<(Permille, Score)>,
     pub(super) saturated: bool,
-    /// Whether this is an app instance started by `node app run`.
+    /// Whether this is an app instance started by `mutirao app run`.
     managed: bool,
 }
 

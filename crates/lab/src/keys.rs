@@ -1,4 +1,4 @@
-//! The secret and the certificate authority of a secured cluster. Used by both `node up` and `node admin setup`.
+//! The secret and the certificate authority of a secured cluster. Used by both `mutirao up` and `mutirao admin setup`.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Runs commands only while a lease is held: those of `node lock run` and `node schedule run` (`holder`), and app
+//! Runs commands only while a lease is held: those of `mutirao lock run` and `mutirao schedule run` (`holder`), and app
 //! instances (`app_instance`). Argument parsing is left to the command-line crate.
 //!
 //! This crate may use `cli-support`, `client` and the crates below them. Start reading at `holder/mod.rs`.

@@ -1,4 +1,5 @@
-//! The records that the holder of a schedule publishes for `node schedule ls`: two shared values, each a JSON object.
+//! The records that the holder of a schedule publishes for `mutirao schedule ls`: two shared values, each a JSON
+//! object.
 //!
 //! The records are only informational. The ledger alone decides what runs, so a late, lost or wrong record never
 //! changes a run. Times are in Unix seconds.

@@ -40,7 +40,7 @@ pub struct RegistryPeer {
     /// The address at which this node connects to the peer.
     pub address: Address,
     pub(crate) learnt: Learnt,
-    /// Whether the operator has named the address, with `--peer` or `node member join`.
+    /// Whether the operator has named the address, with `--peer` or `mutirao member join`.
     pub is_named: bool,
     /// The master expected at this address. `None` accepts any responder.
     pub occupant: Option<ExpectedMaster>,

@@ -1,7 +1,7 @@
 //! Service discovery: polls the registry for the instances of each service. Backends are kept while the registry is
 //! down or has just restarted.
 //!
-//! Each master of a group lists the instances of `node app run` from its own copy of the ledger, which may lag. The
+//! Each master of a group lists the instances of `mutirao app run` from its own copy of the ledger, which may lag. The
 //! proxy therefore also queries the leader, and keeps the list from the more up-to-date ledger.
 //!
 //! The *registry* is a node that the proxy asks for the servers of a service.
@@ -37,7 +37,7 @@ pub struct ServiceInstance {
     pub target: BackendTarget,
     /// The load score, where lower is better. `None` if the server does not report its load.
     pub(crate) score: Option<f64>,
-    /// Whether this is an instance of `node app run`, which the registry stores on disk.
+    /// Whether this is an instance of `mutirao app run`, which the registry stores on disk.
     is_managed: bool,
 }
 
@@ -69,7 +69,7 @@ pub fn instances(
             break;
         }
     }
-    // If the registry lists any instance of `node app run`, it has read its ledger, and so knows all such instances.
+    // If the registry lists any instance of `mutirao app run`, it has read its ledger, and so knows all such instances.
     let has_ledger = found.values().any(|it| it.is_managed);
     let is_missing = |it: &&ServiceInstance| !(found.contains_key(&it.target.url) || (it.is_managed && has_ledger));
     let missing: Vec<_> = known.iter().filter(is_missing).collect();
@@ -113,7 +113,7 @@ struct ServiceListing {
     /// The instances for which the registry node itself is the only source: the servers that registered with it and, if
     /// it belongs to no group of masters, all others too.
     local: Vec<ServiceInstance>,
-    /// The instances of `node app run`, as recorded in the ledger at `version`.
+    /// The instances of `mutirao app run`, as recorded in the ledger at `version`.
     replicated: Vec<ServiceInstance>,
     version: Option<LedgerProgress>,
 }

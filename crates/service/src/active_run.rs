@@ -1,10 +1,9 @@
-//! The state of a single *run*, which is one execution of a service method for a job or a call: its stop requests,
-//! output and deadline.
+//! The state of a single execution: its stop requests, output and deadline.
 //!
-//! Output is reported with its position, and readers acknowledge it. A run that is [`MAX_UNACKED`] bytes ahead of its
-//! readers blocks, so that no output is lost and memory stays bounded. It resumes when it is told to stop, or when
-//! nothing is acknowledged for [`READER_TIMEOUT`]. The remaining output is then dropped, which readers can tell from
-//! the positions.
+//! Output is reported with its position, and readers acknowledge it. An execution that is [`MAX_UNACKED`] bytes ahead
+//! of its readers blocks, so that no output is lost and memory stays bounded. It resumes when it is told to stop, or
+//! when nothing is acknowledged for [`READER_TIMEOUT`]. The remaining output is then dropped, which readers can tell
+//! from the positions.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

@@ -1,7 +1,6 @@
 //! The executor: starts runs, assigns them to threads or programs, and stops them.
 //!
-//! A *run* is one execution of a service method: an attempt of a job, or a call. A *program* is a service that is
-//! implemented by an external process.
+//! A *program* is a service that is implemented by an external process.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::{self, Break, Continue};

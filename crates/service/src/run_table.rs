@@ -1,8 +1,8 @@
-//! Table of all runs that have not ended, and the thread that monitors their deadlines.
+//! Table of all executions that have not ended, and the thread that monitors their deadlines.
 //!
-//! The thread that removes a run from the table reports its outcome, so each outcome is reported exactly once.
+//! The thread that removes an execution from the table reports its outcome, so each outcome is reported exactly once.
 //!
-//! A *run* is one execution of a service method. Its *grant* lists the resources that the core has reserved for it.
+//! An execution's *grant* lists the resources that the core has reserved for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;

@@ -1,5 +1,4 @@
-//! A simulated job executor for workers. Each *run* (one execution of a job) takes a random time, and then succeeds or
-//! fails.
+//! A simulated job executor for workers. Each execution takes a random time, and then succeeds or fails.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -115,7 +115,7 @@ pub(super) struct NativeHost {
     violation: Option<String>,
 }
 
-/// The log target of the messages that `node tool simulate --log` prints.
+/// The log target of the messages that `mutirao tool simulate --log` prints.
 pub const TARGET: &str = "simulate";
 
 impl NativeHost {

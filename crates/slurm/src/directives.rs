@@ -9,7 +9,7 @@ use crate::options::{SbatchOptions, parse_size};
 /// translated.
 pub const JOB_NAME: &str = "SLURM_JOB_NAME";
 
-/// The long and short names of the options that select an allocation, and therefore belong in `node up --sbatch`.
+/// The long and short names of the options that select an allocation, and therefore belong in `mutirao up --sbatch`.
 const ALLOCATION_OPTIONS: [(&str, &str); 5] =
     [("partition", "-p"), ("account", "-A"), ("qos", "-q"), ("constraint", "-C"), ("reservation", "")];
 

@@ -1,8 +1,6 @@
 //! Types shared by all state machines: the [`StateMachine`] trait, a node's [`Output`], its settings, the
 //! stored records, and small collections.
 //!
-//! A *run* is one execution of a job or call on this node.
-//!
 //! Code belongs here if state machines in at least two crates need it. Like those crates, this one depends only on
 //! `wire` and `conventions`, and uses no sockets, clocks, threads or randomness.
 

@@ -1,4 +1,4 @@
-//! The files through which `node loan pause` tells a user's workers on this machine to stop lending. They are in
+//! The files through which `mutirao loan pause` tells a user's workers on this machine to stop lending. They are in
 //! `lending-MACHINE/`, beside the state directories.
 //!
 //! The command writes `pause.json`, and each worker acknowledges it in its own file. This needs neither a master nor a

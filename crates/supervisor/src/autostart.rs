@@ -166,7 +166,7 @@ fn set_crontab(home: &LabHome, command: Option<&str>) -> bool {
 pub(crate) fn remove(home: &LabHome) {
     if let Some(path) = unit_path(home).filter(|path| path.exists()) {
         systemctl(&["disable", &unit_name(home)]);
-        // A leftover unit is harmless: after `node down`, the supervisor that it starts exits immediately.
+        // A leftover unit is harmless: after `mutirao down`, the supervisor that it starts exits immediately.
         let _: std::io::Result<()> = fs::remove_file(path);
     }
     set_crontab(home, None);

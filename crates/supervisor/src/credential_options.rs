@@ -1,5 +1,5 @@
-//! The options that point the nodes of a secured cluster to their credentials. Used by both `node up` and
-//! `node admin setup`.
+//! The options that point the nodes of a secured cluster to their credentials. Used by both `mutirao up` and
+//! `mutirao admin setup`.
 
 /// The options that secure a master. `path` maps the name of a credential file to its path.
 pub fn master_options(path: impl Fn(&str) -> String) -> Vec<(&'static str, String)> {

@@ -28,7 +28,7 @@ use crate::{
     waiting,
 };
 
-/// Runs the supervisor until `node down` or a signal, then waits for the nodes to exit.
+/// Runs the supervisor until `mutirao down` or a signal, then waits for the nodes to exit.
 ///
 /// Fails if this machine is a clone of a master or, in the foreground, if another supervisor is running.
 pub fn run(home: &LabHome, cli: CliHooks, is_in_foreground: bool) -> LabResult<()> {

@@ -79,7 +79,8 @@ fn executable(home: &LabHome, machine: &MachineConfig) -> PathBuf {
     if machine.program.exists() || !running.exists() {
         return machine.program.clone();
     }
-    // Launch through a symlink so that the process gets the right name, which `node loan pause` uses to find workers.
+    // Launch through a symlink so that the process gets the right name, which `mutirao loan pause` uses to find
+    // workers.
     let link = home.path("mutirao");
     #[cfg(unix)]
     let _: std::io::Result<()> = std::os::unix::fs::symlink(running, &link);

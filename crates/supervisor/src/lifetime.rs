@@ -1,5 +1,5 @@
 //! Tracks a lab worker with a limited lifetime, as set by options such as `--end-after`. Once the worker has ended, it
-//! is neither restarted nor reported as absent until the next `node up`.
+//! is neither restarted nor reported as absent until the next `mutirao up`.
 
 use std::time::Duration;
 

@@ -45,9 +45,9 @@ pub struct MachineConfig {
     pub machine_user: Option<String>,
     /// The id of the master that invited this machine. The worker and commands prefer that master.
     pub inviter: String,
-    /// False after `node down`.
+    /// False after `mutirao down`.
     pub is_up: bool,
-    /// `master` and `worker` hold the options that were given for those nodes, and `up_options` those for `node up`
+    /// `master` and `worker` hold the options that were given for those nodes, and `up_options` those for `mutirao up`
     /// itself.
     pub master: OptionValues,
     pub worker: OptionValues,

@@ -1,4 +1,4 @@
-//! Lets `node up` wait for a node to become ready. A node signals readiness by writing its revision to `NODE.ready`.
+//! Lets `mutirao up` wait for a node to become ready. A node signals readiness by writing its revision to `NODE.ready`.
 //!
 //! The *revision* is a hash of the node's configuration.
 

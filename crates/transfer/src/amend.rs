@@ -27,7 +27,7 @@ pub(crate) struct AmendGrant {
     paths: Vec<String>,
     /// The job's current file set.
     old_set: Option<String>,
-    /// Whether the job's inputs keep their full paths, as with `node each`.
+    /// Whether the job's inputs keep their full paths, as with `mutirao each`.
     keeps_paths: bool,
     /// Whether the set is for a new job that replaces this one.
     for_replacement: bool,

@@ -1,7 +1,8 @@
 //! Frees space on a full disk by deleting what a worker has cached for later jobs.
 //!
-//! `node up` runs a master and a worker as two processes, with their states in `master/*` and `worker/*`. Such a master
-//! requests space by writing a file into the worker's state, which the worker deletes when it has freed what it can.
+//! `mutirao up` runs a master and a worker as two processes, with their states in `master/*` and `worker/*`. Such a
+//! master requests space by writing a file into the worker's state, which the worker deletes when it has freed what it
+//! can.
 
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};

@@ -409,7 +409,7 @@ cloned_once! {
         /// `DOCTOR`: requests the node's address, clock and secret fingerprints. The receiver answers
         /// [`Body::DoctorAnswer`].
         Doctor,
-        /// `DOCTOR` / `OK`: what `node doctor` compares between nodes. It gets no reply.
+        /// `DOCTOR` / `OK`: what `mutirao doctor` compares between nodes. It gets no reply.
         DoctorAnswer(Box<crate::cluster::doctor::DoctorAnswer>),
         /// `DOCTOR` with `DISK`: requests the disk's status. The receiver answers [`Body::DiskAnswer`].
         #[doc(hidden)]

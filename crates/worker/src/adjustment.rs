@@ -1,8 +1,7 @@
 //! Changes to a running worker: new limits from the machine's owner, refusing or handing back jobs, and reactions to
 //! stop signals.
 //!
-//! A *run* is one execution of a job or call on this node. A *welcome* is a native master's answer to a native worker's
-//! ALIVE.
+//! A *welcome* is a native master's answer to a native worker's ALIVE.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! The work that a worker holds: attempts that are running or not yet acknowledged, calls, and a third-party master's
 //! single task.
 //!
-//! A *run* is one execution of a job or call on this node. Here, a *task* is a piece of work from a third-party master.
+//! Here, a *task* is a piece of work from a third-party master.
 //!
 //! ```text
 //!             accept                 finished                  on_ack
@@ -10,8 +10,8 @@
 //!                       └────────────────────────────┴────────────────────────────┘
 //! ```
 //!
-//! A stopped run is removed immediately. Run ids are never reused, so the executor's later report of its end is simply
-//! ignored.
+//! A stopped execution is removed immediately. Run ids are never reused, so the executor's later report of its end is
+//! simply ignored.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

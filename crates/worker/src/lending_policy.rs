@@ -1,8 +1,7 @@
 //! Enforces the lending policy of the machine's owner. The worker does this itself, so the policy holds while the
 //! master is unreachable.
 //!
-//! A *run* is one execution of a job or call on this node. To *hand back* a job is to stop it and let its master
-//! requeue it.
+//! To *hand back* a job is to stop it and let its master requeue it.
 //!
 //! A *guest* is a job that the master has marked as one, or any job while the worker is lent whole. While lending is
 //! blocked, the worker refuses guests, tells its master why, and leaves any borrower.

@@ -1,7 +1,6 @@
 //! Makes a worker exit by itself: when idle, after a given time, or when its Slurm allocation ends.
 //!
-//! A *run* is one execution of a job or call on this node. To *hand back* a job is to stop it and let its master
-//! requeue it.
+//! To *hand back* a job is to stop it and let its master requeue it.
 //!
 //! ```text
 //!   open ── a job with a checkpoint must stop ──> closed ── no time left for jobs ────> drains ──> gone

@@ -1,11 +1,11 @@
-//! The worker's own accounting of the resources that its runs use, so that it is never overcommitted, whatever its
-//! master believes.
+//! The worker's own accounting of the resources that its executions use, so that it is never overcommitted, whatever
+//! its master believes.
 //!
-//! A *run* is one execution of a job or call on this node. Its *grant* lists the resources that it was given.
+//! An execution's *grant* lists the resources that it was given.
 //!
-//! A stopped run keeps its resources until the executor reports its end. The master frees them immediately, so the next
-//! job may arrive earlier, and then waits here. The exception is a job without needs, which does not wait for another
-//! such job.
+//! A stopped execution keeps its resources until the executor reports its end. The master frees them immediately, so
+//! the next job may arrive earlier, and then waits here. The exception is a job without needs, which does not wait for
+//! another such job.
 //!
 //! Resources used by app instances are not offered to any master. A new instance waits for the jobs that still hold
 //! them. The worker subtracts the instances' resources before it reports its own, so masters and lenders need not

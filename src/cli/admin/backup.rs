@@ -1,5 +1,5 @@
-//! `node admin backup` and `node admin restore`: save a master's state and its lab's credentials to a file, and restore
-//! them.
+//! `mutirao admin backup` and `mutirao admin restore`: save a master's state and its lab's credentials to a file, and
+//! restore them.
 
 use std::fs::File;
 use std::io::{self, BufReader};

@@ -1,4 +1,4 @@
-//! `node admin cert`: creates a certificate authority (CA) and a cluster's certificates. Existing files are never
+//! `mutirao admin cert`: creates a certificate authority (CA) and a cluster's certificates. Existing files are never
 //! overwritten.
 
 use std::fs;
@@ -15,7 +15,7 @@ use mutirao_wire::shell::shell_word;
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::path;
 
-/// Options of `node admin cert`.
+/// Options of `mutirao admin cert`.
 #[derive(Args, Debug)]
 pub(crate) struct CertArgs {
     /// One argument for each master: the names and IP addresses under which browsers and other programs reach it. The

@@ -1,4 +1,4 @@
-//! `node admin`: secrets, tokens, certificates, the setup of machines, backups, and salvaging jobs.
+//! `mutirao admin`: secrets, tokens, certificates, the setup of machines, backups, and salvaging jobs.
 
 pub(super) mod backup;
 pub(super) mod cert;

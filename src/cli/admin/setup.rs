@@ -1,4 +1,4 @@
-//! `node admin setup`: generates a directory of credentials and configuration for each machine of a secured cluster.
+//! `mutirao admin setup`: generates a directory of credentials and configuration for each machine of a secured cluster.
 //! `install.sh` installs it on that machine.
 //!
 //! ```text
@@ -49,7 +49,7 @@ This only writes DIR and prints three installation commands for each machine.
 The machines need Linux with systemd. Keep DIR private and back it up, because
 it contains the secret and the CA's key.";
 
-/// Options of `node admin setup`.
+/// Options of `mutirao admin setup`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct SetupArgs {

@@ -1,5 +1,5 @@
-//! `node admin secret`, `node admin token` and `node admin revoke`: create secrets, and issue and revoke tokens. Only
-//! `revoke` contacts a node.
+//! `mutirao admin secret`, `mutirao admin token` and `mutirao admin revoke`: create secrets, and issue and revoke
+//! tokens. Only `revoke` contacts a node.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -48,7 +48,7 @@ impl FromStr for RoleArg {
     }
 }
 
-/// Options of `node admin token`.
+/// Options of `mutirao admin token`.
 #[derive(Args, Debug)]
 pub(crate) struct TokenArgs {
     /// Cluster secret, which signs the token
@@ -87,7 +87,7 @@ pub(crate) struct TokenArgs {
     subject: Option<String>,
 }
 
-/// Options of `node admin revoke`.
+/// Options of `mutirao admin revoke`.
 #[derive(Args, Debug)]
 pub(crate) struct RevokeArgs {
     /// A name from `mutirao invite --list`; or the file with the token to revoke, or - for standard input

@@ -1,4 +1,4 @@
-//! `node app logs`: prints an app's output without duplicates, and marks each gap with the number of missing lines.
+//! `mutirao app logs`: prints an app's output without duplicates, and marks each gap with the number of missing lines.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};

@@ -1,4 +1,5 @@
-//! `node app run`, `ls`, `scale`, `rm`, `apply` and `logs`: manage apps, the programs that the cluster keeps running.
+//! `mutirao app run`, `ls`, `scale`, `rm`, `apply` and `logs`: manage apps, the programs that the cluster keeps
+//! running.
 
 mod dotenv;
 mod logs;

@@ -184,7 +184,7 @@ fn read(file: &Path) -> Result<String, String> {
     Ok(text::decode(fs::read(file).map_err(|error| format!("cannot read the file: {error}"))?)?)
 }
 
-/// Parses the TOML file given to `node app apply`.
+/// Parses the TOML file given to `mutirao app apply`.
 pub(super) fn read_apps(file: &Path) -> Result<Vec<PreparedApp>, String> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]

@@ -1,4 +1,4 @@
-//! `node app ls`: fetches the state of apps and formats it as a table.
+//! `mutirao app ls`: fetches the state of apps and formats it as a table.
 
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;

@@ -1,4 +1,5 @@
-//! `node why` for an app: its state, what is wrong and how to fix it, its recent incidents, and its last output lines.
+//! `mutirao why` for an app: its state, what is wrong and how to fix it, its recent incidents, and its last output
+//! lines.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `node batch pause`, `resume` and `set`: control batches at their masters, without an administrator's token.
+//! `mutirao batch pause`, `resume` and `set`: control batches at their masters, without an administrator's token.
 
 use clap::Args;
 use mutirao_cli_support::option_types::{JobTimeout, whole_number};
@@ -13,7 +13,7 @@ use serde_json::json;
 use super::{BatchArgs, BatchNames, not_found, print_owner_notes};
 use crate::cli::names::Access;
 
-/// Options of `node batch set`.
+/// Options of `mutirao batch set`.
 #[derive(Args, Debug)]
 pub(crate) struct SetArgs {
     /// Run at most this many jobs of the batch at a time; 0 means no limit

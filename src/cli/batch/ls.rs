@@ -1,4 +1,4 @@
-//! `node batch ls`: the batches of all masters, each with its progress and its size.
+//! `mutirao batch ls`: the batches of all masters, each with its progress and its size.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! `node batch`: follows, retries, cancels, collects and removes the jobs that were submitted under one name.
+//! `mutirao batch`: follows, retries, cancels, collects and removes the jobs that were submitted under one name.
 
 mod control;
 mod ls;
@@ -52,7 +52,7 @@ use crate::cli::submit::project::{InProject, locate};
 use ls::list;
 use missing::BatchCompleteness;
 
-/// Options of `node batch show`.
+/// Options of `mutirao batch show`.
 #[derive(Args, Debug)]
 pub(crate) struct ShowArgs {
     #[command(flatten)]
@@ -142,7 +142,7 @@ impl BatchNames {
         typed.into_iter().map(|name| names::resolve(&self.request.to, name, Noun::Batch, access)).collect()
     }
 
-    /// Runs a command for each batch. `job_verb` is the command of `node job` to suggest for a job's id.
+    /// Runs a command for each batch. `job_verb` is the command of `mutirao job` to suggest for a job's id.
     fn for_each(&self, access: Access, job_verb: &str, mut run: impl FnMut(BatchArgs) -> CliResult) -> CliResult {
         let run = |work: Work| run(BatchArgs { name: work.batch(job_verb)?, request: self.request.clone() });
         Ok(names::for_each(self.resolve(access)?, run))
@@ -245,7 +245,7 @@ pub(crate) fn run(command: BatchCommand) -> CliResult {
     }
 }
 
-/// Cancels a batch that was given to `node job cancel`, unless other users have jobs in it.
+/// Cancels a batch that was given to `mutirao job cancel`, unless other users have jobs in it.
 pub(super) fn cancel_if_own(name: ServiceName, request: &RequestArgs) -> CliResult {
     if !BatchSummary::fetch(&request.to.join()?, Some(&name))?.other_users().is_empty() {
         let hint = format!("to cancel it anyway: {PROGRAM} batch cancel {name}");
@@ -483,8 +483,8 @@ fn describe(batch: &BatchView, is_terminal: bool) -> String {
     lines.join("\n")
 }
 
-/// Explains a batch's state for `node why`. Returns the raw response and the explanation, or `None` if there is no such
-/// batch.
+/// Explains a batch's state for `mutirao why`. Returns the raw response and the explanation, or `None` if there is no
+/// such batch.
 pub(super) fn explain(connection: &Connection, name: &ServiceName) -> Option<(String, String)> {
     let (lines, mut batches) = views(connection, Some(name)).ok()?.found;
     let mut text = describe(&batches.pop()?, OutputStyle::for_stdout(false).terminal);

@@ -1,5 +1,5 @@
-//! Prints what a [`Collector`] collects, for `node each` and `node batch results`: each job's output in one piece, and
-//! on standard error its failure, and a summary at the end.
+//! Prints what a [`Collector`] collects, for `mutirao each` and `mutirao batch results`: each job's output in one
+//! piece, and on standard error its failure, and a summary at the end.
 
 use std::io::{self, BufWriter, Write};
 

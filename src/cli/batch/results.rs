@@ -1,5 +1,5 @@
-//! `node batch results`: prints the outputs of finished jobs, and saves any `--output` files that have not been fetched
-//! yet. With `--table`, it prints them as CSV instead.
+//! `mutirao batch results`: prints the outputs of finished jobs, and saves any `--output` files that have not been
+//! fetched yet. With `--table`, it prints them as CSV instead.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, BufWriter, IsTerminal};
@@ -47,7 +47,8 @@ impl BatchArgs {
         // directory.
         let mut pending =
             if saves_all || dir.is_none() { self.pending(&all, saves_all, until) } else { HashMap::new() };
-        // Only jobs submitted by `node each` have an input row. The others are saved by the rules of `node submit`.
+        // Only jobs submitted by `mutirao each` have an input row. The others are saved by the rules of
+        // `mutirao submit`.
         let single = all.iter().filter(|job| job.options.row.is_none() && !saves_all);
         let mut single = HashMap::<_, _>::from_iter(single.filter_map(|job| pending.remove_entry(&job.view.job_id)));
         let numbers = HashMap::<_, _>::from_iter(all.iter().map(|job| job.view.job_id.clone()).zip(1..));

@@ -1,5 +1,5 @@
 //! Saves the outputs that earlier commands have left unsaved, without printing the jobs: after a retry, and for the
-//! jobs of `node submit`.
+//! jobs of `mutirao submit`.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
@@ -56,7 +56,7 @@ impl BatchArgs {
             let outputs = &links.outputs_of(&master, id, view.result.as_ref());
             let command = job.params.as_ref().map(CommandSpec::parse).unwrap_or_default().command;
             let line = command.last().map_or("", String::as_str);
-            // Only jobs submitted by `node each` have an input row.
+            // Only jobs submitted by `mutirao each` have an input row.
             let save = || match job.options.row {
                 Some(_) => save_named(outputs, files, saved),
                 None => OutputSaver::new(files, dir.as_deref(), saved).save(outputs, &view).map(drop),

@@ -1,4 +1,4 @@
-//! `node class check`: parses the conformance checker's arguments, selects and runs the cases, and computes the exit
+//! `mutirao class check`: parses the conformance checker's arguments, selects and runs the cases, and computes the exit
 //! code.
 
 use std::io::Write;

@@ -1,4 +1,4 @@
-//! `node class`: checks, records and watches the programs of other teams.
+//! `mutirao class`: checks, records and watches the programs of other teams.
 
 pub(super) mod check;
 pub(super) mod course;

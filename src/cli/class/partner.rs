@@ -1,4 +1,4 @@
-//! `node class partner`: runs a test master or worker for students to develop their programs against.
+//! `mutirao class partner`: runs a test master or worker for students to develop their programs against.
 
 use std::io::ErrorKind;
 use std::net::TcpListener;

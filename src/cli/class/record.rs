@@ -1,4 +1,4 @@
-//! `node class record`: prints the relayed messages to standard error as they pass, and their diagram to standard
+//! `mutirao class record`: prints the relayed messages to standard error as they pass, and their diagram to standard
 //! output at the end.
 
 use std::fs::File;

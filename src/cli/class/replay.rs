@@ -1,4 +1,4 @@
-//! `node class replay`: replays one side of a recording against a live program, and fails if that program's messages
+//! `mutirao class replay`: replays one side of a recording against a live program, and fails if that program's messages
 //! differ from the recorded ones.
 
 use std::io::{self, Write};

@@ -1,5 +1,5 @@
-//! `node class supervisor` and `node class collector`, which receive the reports of students' masters and show them on
-//! a dashboard until Ctrl-C. The two commands differ in their port.
+//! `mutirao class supervisor` and `mutirao class collector`, which receive the reports of students' masters and show
+//! them on a dashboard until Ctrl-C. The two commands differ in their port.
 
 use std::path::PathBuf;
 

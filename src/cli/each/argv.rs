@@ -1,5 +1,5 @@
-//! Splits the arguments of `node each` into its own options, the command and the input lists, before they are passed to
-//! clap.
+//! Splits the arguments of `mutirao each` into its own options, the command and the input lists, before they are passed
+//! to clap.
 //!
 //! As in GNU parallel, options end where the command starts, and the command extends to the first input list. However,
 //! options are also accepted on either side of a single-argument command, with a warning if that is ambiguous.
@@ -125,8 +125,8 @@ fn looks_like_option(word: &OsStr) -> bool {
     matches!(word.as_encoded_bytes(), [b'-', _, ..])
 }
 
-/// Whether `first` is the whole command, so that the words in `tail` are options of `node each` rather than arguments
-/// of the command.
+/// Whether `first` is the whole command, so that the words in `tail` are options of `mutirao each` rather than
+/// arguments of the command.
 fn is_followed_by_options(first: &OsStr, mut tail: &[OsString], own: &[&Arg]) -> bool {
     let Some(next) = tail.first().filter(|next| looks_like_option(next)) else { return false };
     let first = first.to_string_lossy();

@@ -1,6 +1,6 @@
-//! The file options of `node each`, and the expansion of their placeholders for each job.
+//! The file options of `mutirao each`, and the expansion of their placeholders for each job.
 //!
-//! A *run* is one submission of jobs by `node each`. Repeating the command line resumes an interrupted run.
+//! Repeating the command line resumes an interrupted run.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -30,7 +30,7 @@ use crate::cli::submit::files::ExcludeArgs;
 use crate::cli::submit::job_args::check_patterns;
 use crate::cli::submit::project::{ProjectJobs, locate, locate_dataset};
 
-/// The options of `node each` for files.
+/// The options of `mutirao each` for files.
 #[derive(Args, Debug)]
 pub(super) struct EachFileArgs {
     /// Send this file or directory with the jobs; each then runs in its own directory. A placeholder such as {} selects

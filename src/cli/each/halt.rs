@@ -1,4 +1,4 @@
-//! `node each --halt`: decides when a batch stops early and with which exit code, following GNU parallel.
+//! `mutirao each --halt`: decides when a batch stops early and with which exit code, following GNU parallel.
 
 use std::str::FromStr;
 

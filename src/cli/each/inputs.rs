@@ -1,4 +1,4 @@
-//! The arguments of `node each` that specify the command and its inputs.
+//! The arguments of `mutirao each` that specify the command and its inputs.
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal};

@@ -1,5 +1,5 @@
-//! Builds a job for each input of `node each`. Errors are user errors in the command or the input, and say which input
-//! is affected.
+//! Builds a job for each input of `mutirao each`. Errors are user errors in the command or the input, and say which
+//! input is affected.
 
 use mutirao_batch::inputs::EachInput;
 use mutirao_cli_support::{CliResult, CommandError};

@@ -1,5 +1,5 @@
-//! `node each`: runs a command once per input, as one batch. Jobs are submitted as their inputs arrive, and repeating
-//! the command resumes an interrupted run.
+//! `mutirao each`: runs a command once per input, as one batch. Jobs are submitted as their inputs arrive, and
+//! repeating the command resumes an interrupted run.
 //!
 //! ```text
 //!   reader thread ──inputs──> submitter thread ──accepted jobs──> collector thread (outputs)
@@ -47,7 +47,7 @@ use parallel::{ParallelArgs, parse_jobs};
 use resume::InputStream;
 use source::EachJobSource;
 
-/// Options of `node each`.
+/// Options of `mutirao each`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 #[command(mut_arg("json", |arg| arg.help("Print a JSON line per job instead of its output")))]

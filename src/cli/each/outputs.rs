@@ -1,4 +1,4 @@
-//! Waits for the accepted jobs of `node each` and prints their outputs, in input order with `-k`. It also tells the
+//! Waits for the accepted jobs of `mutirao each` and prints their outputs, in input order with `-k`. It also tells the
 //! submitting thread when it may continue and when `--halt` stops it.
 
 use std::io;

@@ -1,4 +1,4 @@
-//! GNU parallel compatibility for `node each`. Some options work the same way, some behave differently and print a
+//! GNU parallel compatibility for `mutirao each`. Some options work the same way, some behave differently and print a
 //! warning, and the rest are rejected with a suggested equivalent. None of them appears in the short help.
 
 use std::ffi::OsString;

@@ -1,7 +1,7 @@
-//! Finds the interrupted run that `node each` should resume: one with the same command, options and shared files, and
-//! at least one input in common. Input order and file timestamps are ignored.
+//! Finds the interrupted run that `mutirao each` should resume: one with the same command, options and shared files,
+//! and at least one input in common. Input order and file timestamps are ignored.
 //!
-//! A *run* is one submission of jobs by `node each`. Its stored *record* lets a later invocation continue it.
+//! A run's stored *record* lets a later invocation continue it.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;

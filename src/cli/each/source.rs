@@ -1,5 +1,5 @@
-//! Feeds the jobs of `node each` to the batch engine, as fast as `-j` allows. It stops when the inputs end, an input is
-//! invalid or refused, `--halt` triggers, or the outputs are no longer being read.
+//! Feeds the jobs of `mutirao each` to the batch engine, as fast as `-j` allows. It stops when the inputs end, an input
+//! is invalid or refused, `--halt` triggers, or the outputs are no longer being read.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
-//! `node help`, `node tool completions` and `node tool man`, all generated from the parser's definitions. This module
-//! also has the text before and after the options in `--help` and the man page.
+//! `mutirao help`, `mutirao tool completions` and `mutirao tool man`, all generated from the parser's definitions. This
+//! module also has the text before and after the options in `--help` and the man page.
 //!
 //! `screens` lays out `-h` and the top-level `--help`. `common_options.txt` lists the options that `-h` shows, and
 //! `examples.txt` has each command's examples.
@@ -76,7 +76,7 @@ pub(super) fn help(topic: &[String], invoked_as: ProgramName) -> u8 {
         .map_or_else(|error| super::print_parser_message(&error), |_| exit::USAGE)
 }
 
-/// A command with only the master's options and no subcommands, for `node help options`.
+/// A command with only the master's options and no subcommands, for `mutirao help options`.
 fn options(name: ProgramName) -> Command {
     let name = name.as_str();
     RunArgs::augment_args(Command::new(name))
@@ -241,7 +241,7 @@ fn first_example(help: &str) -> Option<&str> {
     example_commands(help).next()
 }
 
-/// Renders the man page for a subcommand as roff, for use as in `node tool man | man -l -`.
+/// Renders the man page for a subcommand as roff, for use as in `mutirao tool man | man -l -`.
 fn man_page(words: &[String], mut tree: Command) -> Result<Vec<u8>, String> {
     // Building also sets the git-style display names, such as `node-job-ls`.
     tree.build();

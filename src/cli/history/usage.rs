@@ -1,4 +1,4 @@
-//! `node history --usage`: adds up the usage totals of all masters, and prints them as a table, CSV or JSON.
+//! `mutirao history --usage`: adds up the usage totals of all masters, and prints them as a table, CSV or JSON.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ const COLUMNS: TableColumns = TableColumns {
     coloured: None,
 };
 
-/// Options of `node history --usage`.
+/// Options of `mutirao history --usage`.
 #[derive(Args, Debug)]
 pub(super) struct UsageArgs {
     /// Report jobs, slot hours, CPU hours and GPU hours per user, machine and neighbour

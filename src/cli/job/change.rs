@@ -1,5 +1,5 @@
-//! `node job cancel`, `bury`, `requeue` and `retry`: cancel a job, dead-letter it, or requeue running, buried and failed
-//! jobs.
+//! `mutirao job cancel`, `bury`, `requeue` and `retry`: cancel a job, dead-letter it, or requeue running, buried and
+//! failed jobs.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ use crate::cli::output::command_output::{CommandOutput, OutputStyle, status_line
 use crate::cli::submit::work::JobArgs;
 use crate::cli::{batch, confirmation};
 
-/// Options of `node job cancel`, `bury` and `requeue`.
+/// Options of `mutirao job cancel`, `bury` and `requeue`.
 #[derive(Args, Debug)]
 pub(crate) struct JobChangeArgs {
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! The parts of `node job show` that inspect a job: its files, its provenance and how to reproduce it.
+//! The parts of `mutirao job show` that inspect a job: its files, its provenance and how to reproduce it.
 
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! `node job ls`: shows the number of jobs by status, or lists the jobs.
+//! `mutirao job ls`: shows the number of jobs by status, or lists the jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -31,7 +31,7 @@ use crate::cli::output::table::fit;
 use crate::cli::submit::work::parse_service;
 use crate::cli::{exit, queue};
 
-/// Options of `node job ls`.
+/// Options of `mutirao job ls`.
 #[derive(Args, Debug)]
 pub(crate) struct JobsArgs {
     #[command(flatten)]

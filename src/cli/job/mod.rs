@@ -1,4 +1,4 @@
-//! `node job`: lists, shows and changes single jobs.
+//! `mutirao job`: lists, shows and changes single jobs.
 
 pub(super) mod change;
 mod inspect;

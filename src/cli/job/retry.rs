@@ -1,5 +1,5 @@
-//! Code shared by `node job retry` and `node batch retry`: the options that modify retried jobs, and the notes about
-//! files that stay unchanged.
+//! Code shared by `mutirao job retry` and `mutirao batch retry`: the options that modify retried jobs, and the notes
+//! about files that stay unchanged.
 
 use std::path::PathBuf;
 

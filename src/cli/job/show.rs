@@ -1,4 +1,4 @@
-//! `node job show`: shows the status or result of a job.
+//! `mutirao job show`: shows the status or result of a job.
 
 use std::io;
 use std::path::PathBuf;
@@ -35,7 +35,7 @@ use crate::cli::submit::work::{JobArgs, WaitLimit};
 const RUNNING_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Options of `node job show`.
+/// Options of `mutirao job show`.
 #[derive(Args, Debug)]
 pub(crate) struct ResultArgs {
     #[command(flatten)]

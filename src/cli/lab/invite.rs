@@ -1,4 +1,4 @@
-//! `node invite` and its inverse, `node admin revoke NAME`. Both must run on a master, because they edit its lab
+//! `mutirao invite` and its inverse, `mutirao admin revoke NAME`. Both must run on a master, because they edit its lab
 //! directory.
 
 use std::collections::BTreeSet;
@@ -37,7 +37,7 @@ pub(super) const IPV6_HINT: &str = "On a network with only IPv6, the master need
 /// How long an invitation for `--ssh` stays valid if the command is killed before it can withdraw it.
 const SSH_TTL: Duration = Duration::from_secs(600);
 
-/// Options of `node invite`.
+/// Options of `mutirao invite`.
 #[derive(Args, Debug)]
 pub(crate) struct InviteArgs {
     /// Copy this executable to these hosts with `ssh`, and make them join. Hosts that are members are upgraded

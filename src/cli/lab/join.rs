@@ -1,4 +1,4 @@
-//! `node join INVITATION`: redeems an invitation to join a lab, become its neighbour or join a circle.
+//! `mutirao join INVITATION`: redeems an invitation to join a lab, become its neighbour or join a circle.
 //!
 //! Options are checked before the invitation is redeemed. If anything fails later, the same command can be run again on
 //! this machine, because its key is derived from the invitation and a stored random seed.
@@ -26,7 +26,7 @@ use super::invite::{IPV6_HINT, grant_line};
 use super::up::{UpArgs, apply_options, commit};
 use super::{WHEN_JOBS_LEAVE, refusal};
 
-/// Options of `node join`.
+/// Options of `mutirao join`.
 #[derive(Args, Debug)]
 pub(crate) struct JoinArgs {
     /// The invitation printed by `mutirao invite`; use - to read it from standard input

@@ -1,4 +1,4 @@
-//! `node down --leave`: notifies the lab, stops the nodes, and moves their data aside.
+//! `mutirao down --leave`: notifies the lab, stops the nodes, and moves their data aside.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use mutirao_wire::{Body, JobsAnswer, MembersAction, MembersDone};
 use super::refusal;
 use crate::cli::credentials::CredentialArgs;
 
-/// Options of `node down`.
+/// Options of `mutirao down`.
 #[derive(Args, Debug)]
 pub(crate) struct LeaveArgs {
     /// Also remove this machine from its lab; it can then start or join another

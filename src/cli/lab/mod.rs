@@ -1,6 +1,6 @@
-//! `node up`, `down`, `invite` and `join`: set up a secured cluster without root access or hand-written configuration.
-//! See `docs/labs.md`. [`mutirao_lab`] manages the members and their credentials, and [`mutirao_supervisor`] keeps the
-//! nodes running.
+//! `mutirao up`, `down`, `invite` and `join`: set up a secured cluster without root access or hand-written
+//! configuration. See `docs/labs.md`. [`mutirao_lab`] manages the members and their credentials, and
+//! [`mutirao_supervisor`] keeps the nodes running.
 //!
 //! ```text
 //!   up, invite, join   the commands;  options: the master and worker options that they accept

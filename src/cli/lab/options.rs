@@ -1,8 +1,8 @@
-//! The master and worker options accepted by `node up` and `node join`, and whether each is passed to the machine's
-//! master or its worker.
+//! The master and worker options accepted by `mutirao up` and `mutirao join`, and whether each is passed to the
+//! machine's master or its worker.
 //!
-//! The options are taken from the definitions of `node master` and `node worker`, so a new node option needs no change
-//! here.
+//! The options are taken from the definitions of `mutirao master` and `mutirao worker`, so a new node option needs no
+//! change here.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -71,7 +71,7 @@ pub(in crate::cli) fn with_reserved_tip(mut error: clap::Error, typed: &[String]
     error
 }
 
-/// The clap definition of `node master` or `node worker`, with all its options.
+/// The clap definition of `mutirao master` or `mutirao worker`, with all its options.
 fn definitions(node: MemberRole) -> Command {
     let command = Command::new(node.as_str());
     if node == MemberRole::Master { RunArgs::augment_args(command) } else { WorkerArgs::augment_args(command) }

@@ -1,4 +1,4 @@
-//! `node invite --ssh`: prints a line for each host that [`mutirao_supervisor::ssh`] adds or upgrades.
+//! `mutirao invite --ssh`: prints a line for each host that [`mutirao_supervisor::ssh`] adds or upgrades.
 
 use std::io::{self, Write};
 

@@ -1,4 +1,4 @@
-//! Supplies all commands with the master address and credentials stored by `node up` or `node join`.
+//! Supplies all commands with the master address and credentials stored by `mutirao up` or `mutirao join`.
 //!
 //! Options and environment variables take precedence. The credentials are only used for the lab's addresses and with
 //! its CA, so no other server can obtain the token.

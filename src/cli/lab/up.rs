@@ -1,4 +1,4 @@
-//! `node up` and `node down`: configure, start and stop this machine's lab nodes.
+//! `mutirao up` and `mutirao down`: configure, start and stop this machine's lab nodes.
 //!
 //! [`MachineChange`] does the work. This module passes it the options, and prints notes and the report.
 
@@ -27,7 +27,7 @@ use crate::cli::node_args::{AddressList, with_default_port};
 const WAITING_NOTICE: &str =
     "waiting for running jobs; any still running after the worker's grace period are stopped and queued again";
 
-/// Options of `node up`.
+/// Options of `mutirao up`.
 #[derive(Args, Debug, Default)]
 pub(crate) struct UpArgs {
     /// Run in the foreground until Ctrl-C or SIGTERM; for containers and batch systems

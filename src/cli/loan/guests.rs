@@ -35,7 +35,7 @@ pub(crate) fn list(connection: &mut dyn RequestChannel, ended: bool) -> Vec<Gues
     pages.into_iter().flat_map(|page| page.guests).collect()
 }
 
-/// The guest jobs that match the filters of `node job ls`. Guests never match a batch, queue or owner filter.
+/// The guest jobs that match the filters of `mutirao job ls`. Guests never match a batch, queue or owner filter.
 pub(crate) fn matching(connection: &mut dyn RequestChannel, query: &RecordsQuery) -> Vec<GuestView> {
     if query.batch.is_some() || query.queue.is_some() || query.owner.is_some() {
         return Vec::new();

@@ -1,5 +1,5 @@
-//! `node loan ls`: shows the lent and borrowed workers of a master. With `--follow` it also reports events about loans
-//! and workers. `--totals` is in `totals`.
+//! `mutirao loan ls`: shows the lent and borrowed workers of a master. With `--follow` it also reports events about
+//! loans and workers. `--totals` is in `totals`.
 
 pub(super) mod guests;
 pub(super) mod pause;
@@ -28,7 +28,7 @@ use crate::cli::node_args::{NodeArgs, ToArgs};
 use crate::cli::output::command_output::{OutputStyle, report_write_error};
 use crate::cli::output::table::{self, TableColumns};
 
-/// Options of `node loan ls`.
+/// Options of `mutirao loan ls`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct LoansArgs {

@@ -1,5 +1,5 @@
-//! `node loan pause` and `node loan resume`: pause and resume lending on this user's local workers, by writing a file
-//! that they poll.
+//! `mutirao loan pause` and `mutirao loan resume`: pause and resume lending on this user's local workers, by writing a
+//! file that they poll.
 //!
 //! A worker is only reported as free if it has confirmed that itself. The process list reveals workers that have not
 //! answered.
@@ -30,7 +30,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for guest jobs to stop. It exceeds the default of `--max-stop-within`.
 const GUEST_STOP_TIMEOUT: Duration = Duration::from_secs(70);
 
-/// Options of `node loan pause`.
+/// Options of `mutirao loan pause`.
 #[derive(Args, Debug)]
 pub(crate) struct PauseArgs {
     /// How long, in seconds or as 30m, 2h, 7d [default: until `mutirao loan resume`]

@@ -1,4 +1,4 @@
-//! `node loan ls --totals`: shows the slot time that a master has lent to and borrowed from each other master.
+//! `mutirao loan ls --totals`: shows the slot time that a master has lent to and borrowed from each other master.
 
 use std::cmp::Reverse;
 use std::time::Duration;

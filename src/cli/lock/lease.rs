@@ -1,4 +1,4 @@
-//! `node lock ls`, `schedule ls` and `schedule reset`. Locks and schedules are both named leases in the consensus
+//! `mutirao lock ls`, `schedule ls` and `schedule reset`. Locks and schedules are both named leases in the consensus
 //! group.
 
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::cli::node_args::{NodeArgs, RequestArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::output::table::{self, TableColumns};
 
-/// Options of `node lock ls` and `node schedule ls`.
+/// Options of `mutirao lock ls` and `mutirao schedule ls`.
 #[derive(Args, Debug)]
 pub(crate) struct LeaseListArgs {
     /// Read this node's own copy, which may be out of date, without consulting the others
@@ -41,7 +41,7 @@ pub(crate) struct LeaseListArgs {
     json: bool,
 }
 
-/// Options of `node schedule reset`.
+/// Options of `mutirao schedule reset`.
 #[derive(Args, Debug)]
 pub(crate) struct ResetArgs {
     /// Name of the schedule
@@ -82,7 +82,7 @@ pub(crate) fn list(args: &LeaseListArgs, kind: LeaseKind) -> u8 {
         }
         let count = leases.len();
         let is_schedule = |lease: &Lease| lease.tick > 0 || schedules.contains_key(&lease.name);
-        // Hide the internal leases of app instances, which `node app ls` shows instead.
+        // Hide the internal leases of app instances, which `mutirao app ls` shows instead.
         leases.retain(|lease| {
             !is_reserved(&lease.name) && (args.all || is_schedule(lease) == (kind == LeaseKind::Schedule))
         });

@@ -1,4 +1,4 @@
-//! `node lock` and `node schedule`. Both are built on named leases held in the consensus group.
+//! `mutirao lock` and `mutirao schedule`. Both are built on named leases held in the consensus group.
 
 pub(super) mod lease;
 pub(super) mod run;

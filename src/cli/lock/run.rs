@@ -1,4 +1,5 @@
-//! `node lock run` and `node schedule run`: run a command on one machine of a cluster at a time, under a named lease.
+//! `mutirao lock run` and `mutirao schedule run`: run a command on one machine of a cluster at a time, under a named
+//! lease.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::cli::node_args::AddressList;
 /// Longest interval of a schedule.
 const MAX_INTERVAL: Duration = Duration::from_secs(366 * 86_400);
 
-/// Options of `node lock run`.
+/// Options of `mutirao lock run`.
 #[derive(Args, Debug)]
 #[command(after_long_help = LOCK_HELP)]
 pub(crate) struct LockArgs {
@@ -26,7 +27,7 @@ pub(crate) struct LockArgs {
     holder: HolderArgs,
 }
 
-/// Options of `node schedule run`.
+/// Options of `mutirao schedule run`.
 #[derive(Args, Debug)]
 #[command(after_long_help = SCHEDULE_HELP)]
 #[command(group = ArgGroup::new("schedule").args(["every", "at", "cron"]).multiple(true).required(true))]

@@ -1,4 +1,4 @@
-//! Finds the definition, next run and last run of each schedule, for `node schedule ls`. The process that runs a
+//! Finds the definition, next run and last run of each schedule, for `mutirao schedule ls`. The process that runs a
 //! schedule publishes these in a record, which is checked here against the ledger.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! `node member drain`, `member resume` and `loan end`: commands that control one worker or master.
+//! `mutirao member drain`, `member resume` and `loan end`: commands that control one worker or master.
 
 use std::collections::BTreeSet;
 use std::thread::sleep;

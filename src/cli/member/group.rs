@@ -1,4 +1,4 @@
-//! `node member leave`, `rm`, `lead`, `join` and `recover`: change the members and the leader of a group. Also
+//! `mutirao member leave`, `rm`, `lead`, `join` and `recover`: change the members and the leader of a group. Also
 //! describes a group for other commands.
 
 use clap::{Args, Subcommand};
@@ -13,7 +13,7 @@ use crate::cli::exit;
 use crate::cli::node_args::{NodeArgs, RequestArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 
-/// Options of `node member leave` and `node member recover`.
+/// Options of `mutirao member leave` and `mutirao member recover`.
 #[derive(Args, Debug)]
 pub(crate) struct NodeGroupArgs {
     #[command(flatten)]
@@ -78,7 +78,7 @@ pub(crate) enum GroupCommand {
     },
 }
 
-/// Changes the group. Without `--confirm`, `node member recover` only explains the consequences.
+/// Changes the group. Without `--confirm`, `mutirao member recover` only explains the consequences.
 pub(crate) fn run(command: GroupCommand) -> u8 {
     let (request, action) = match command {
         GroupCommand::Leave(args) => (args.request(), MembersAction::Leave),

@@ -1,4 +1,4 @@
-//! `node member ls`: one table of all masters, each followed by its workers, and then their neighbours.
+//! `mutirao member ls`: one table of all masters, each followed by its workers, and then their neighbours.
 
 mod circles;
 
@@ -38,7 +38,7 @@ use crate::cli::{exit, loan};
 /// The polling interval of `--follow`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Options of `node member ls`.
+/// Options of `mutirao member ls`.
 #[derive(Args, Debug)]
 pub(crate) struct MemberListArgs {
     #[command(flatten)]

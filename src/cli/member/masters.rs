@@ -1,5 +1,5 @@
-//! `node member resolve`, which looks up the addresses of a service or master, and the list of masters that it shares
-//! with `node member ls`.
+//! `mutirao member resolve`, which looks up the addresses of a service or master, and the list of masters that it
+//! shares with `mutirao member ls`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;

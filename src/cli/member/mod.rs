@@ -1,4 +1,4 @@
-//! `node member`: lists, drains and changes the masters and workers of a cluster.
+//! `mutirao member`: lists, drains and changes the masters and workers of a cluster.
 
 pub(super) mod drain;
 pub(super) mod gpus;

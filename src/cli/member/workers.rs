@@ -1,4 +1,4 @@
-//! Describes workers, for a master's live display and for `node member ls`.
+//! Describes workers, for a master's live display and for `mutirao member ls`.
 
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use mutirao_wire::{Address, Host, LoadReport, NodeEntry, Status};
 use super::remote_peers::source_for;
 use super::view::ConsoleView;
 
-/// The maximum number of peers whose reasons are shown below the table. `node status` shows all of them.
+/// The maximum number of peers whose reasons are shown below the table. `mutirao status` shows all of them.
 const MAX_REASONS: usize = 3;
 
 /// The level of detail of the live table.

@@ -1,4 +1,4 @@
-//! `node admin test-event`: runs the command of `--on-event` once, as a master would.
+//! `mutirao admin test-event`: runs the command of `--on-event` once, as a master would.
 
 use std::env;
 use std::process::Command;
@@ -13,7 +13,7 @@ use mutirao_supervisor::variables;
 
 use crate::cli::exit;
 
-/// Options of `node admin test-event`.
+/// Options of `mutirao admin test-event`.
 #[derive(Args, Debug)]
 pub(crate) struct TestEventArgs {
     /// Shell command to try [default: the --on-event of this machine's lab]

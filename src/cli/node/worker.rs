@@ -1,4 +1,4 @@
-//! `node worker`: runs a worker, which works for one master at a time.
+//! `mutirao worker`: runs a worker, which works for one master at a time.
 
 use std::path::PathBuf;
 

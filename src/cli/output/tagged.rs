@@ -1,4 +1,4 @@
-//! A writer that begins each line with a prefix, for `node each --tag`.
+//! A writer that begins each line with a prefix, for `mutirao each --tag`.
 
 use std::io::{BufWriter, Write};
 

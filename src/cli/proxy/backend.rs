@@ -1,4 +1,4 @@
-//! `node proxy ls`, `add`, `drain` and `rm`: manage the backends of a running proxy through its `/proxy/` endpoints.
+//! `mutirao proxy ls`, `add`, `drain` and `rm`: manage the backends of a running proxy through its `/proxy/` endpoints.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
 //! Reports when the proxy's token and certificates expire. The times appear in its metrics, and are sent to the nodes
-//! that it uses for service discovery (its registries), where `node doctor` picks them up.
+//! that it uses for service discovery (its registries), where `mutirao doctor` picks them up.
 
 use std::time::Duration;
 use std::{io, thread};

@@ -1,4 +1,4 @@
-//! `node proxy export`: writes the servers of a service as a configuration section for nginx or HAProxy.
+//! `mutirao proxy export`: writes the servers of a service as a configuration section for nginx or HAProxy.
 //!
 //! Only IP addresses and ports are copied from the registry into the file. A registration therefore cannot inject
 //! configuration, and an unresolvable name cannot make the file invalid.

@@ -1,4 +1,4 @@
-//! `node proxy`: runs the load balancer and reloads its configuration file, until Ctrl-C.
+//! `mutirao proxy`: runs the load balancer and reloads its configuration file, until Ctrl-C.
 
 pub(super) mod backend;
 mod expiry;

@@ -1,5 +1,5 @@
-//! The file options of `node submit`, and the code that saves a job's outputs. An interrupted download resumes when the
-//! command is run again.
+//! The file options of `mutirao submit`, and the code that saves a job's outputs. An interrupted download resumes when
+//! the command is run again.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -83,7 +83,7 @@ impl ExcludeArgs {
     }
 }
 
-/// The options of `node submit` for files.
+/// The options of `mutirao submit` for files.
 #[derive(Args, Debug, Default)]
 pub(crate) struct SubmitFileArgs {
     /// Send this file or directory with the job; - for standard input; can be repeated. The input runs/a.csv arrives in

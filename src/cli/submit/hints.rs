@@ -1,4 +1,4 @@
-//! Hints for users who pass a command to `node submit` as they would to a shell or to `sbatch`. Hints never
+//! Hints for users who pass a command to `mutirao submit` as they would to a shell or to `sbatch`. Hints never
 //! change what is run.
 
 use std::env;

@@ -1,7 +1,6 @@
-//! The job options shared by `node submit` and `node each`.
+//! The job options shared by `mutirao submit` and `mutirao each`.
 //!
-//! A *run* is one submission of jobs by either command. Its *record* is stored under a key made from the options, so
-//! that repeating an interrupted command resumes it.
+//! A run's *record* is stored under a key made from the options, so that repeating an interrupted command resumes it.
 
 use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::Ordering;

@@ -1,5 +1,6 @@
-//! `node submit --file`: submits a file of jobs over one connection, with a progress bar and a summary. With `--wait`
-//! it also prints their results. It reports why it waits, and how many jobs were accepted if it is interrupted.
+//! `mutirao submit --file`: submits a file of jobs over one connection, with a progress bar and a summary. With
+//! `--wait` it also prints their results. It reports why it waits, and how many jobs were accepted if it is
+//! interrupted.
 //!
 //! The file is read twice: once to validate it and once to send it. Memory use is independent of its length.
 

@@ -1,4 +1,4 @@
-//! `node submit`: submits one job, or a file of jobs.
+//! `mutirao submit`: submits one job, or a file of jobs.
 
 pub(super) mod after;
 pub(super) mod files;
@@ -50,7 +50,7 @@ use job_args::{JobSettings, check_patterns, note_time_limit};
 use progress::preview;
 use work::{ServiceMethod, WaitLimit, parse_json};
 
-/// Options of `node submit`.
+/// Options of `mutirao submit`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 #[command(group = clap::ArgGroup::new("repeatable").args(["file", "update", "setup"]).multiple(true))]

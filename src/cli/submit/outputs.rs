@@ -1,4 +1,4 @@
-//! Prepares a job for the `--output` and `--output-dir` options of `node submit` before it is sent.
+//! Prepares a job for the `--output` and `--output-dir` options of `mutirao submit` before it is sent.
 
 use std::io;
 
@@ -20,7 +20,7 @@ impl SubmitFileArgs {
         !self.output.is_empty() || self.output_dir.is_some()
     }
 
-    /// The options that make `node job show` save the same outputs, each preceded by a space.
+    /// The options that make `mutirao job show` save the same outputs, each preceded by a space.
     pub(super) fn output_options(&self) -> String {
         let options = self
             .output

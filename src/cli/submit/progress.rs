@@ -1,6 +1,6 @@
-//! Progress reporting for `node each` and `node submit`: engine events, stalls, interruptions and refused jobs.
+//! Progress reporting for `mutirao each` and `mutirao submit`: engine events, stalls, interruptions and refused jobs.
 //!
-//! A *run* is one submission of jobs by either command. Its stored *record* lets it resume after an interruption.
+//! A run's stored *record* lets it resume after an interruption.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};

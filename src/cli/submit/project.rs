@@ -1,4 +1,4 @@
-//! `--project`, for `node submit` and `node each`.
+//! `--project`, for `mutirao submit` and `mutirao each`.
 //!
 //! A command with `--project` changes to the project's root once it has read its arguments, so that the merge, the
 //! trash and the records of saved files work there as they do for `--input . --output .`. Every path that the user

@@ -115,12 +115,12 @@ fn parse_path_template(text: &str) -> Result<String, InvalidInput> {
     parse_checkpoint(text).map(|path| if text.contains('{') { text.to_owned() } else { path })
 }
 
-/// Whether `word` is a job status, which `node submit` prints after the job id.
+/// Whether `word` is a job status, which `mutirao submit` prints after the job id.
 pub(super) fn is_status(word: &str) -> bool {
     mutirao_wire::JobStatus::ALL.iter().any(|status| status.as_str() == word.trim_end_matches([':', ',']))
 }
 
-/// Parses a dependency: a name, or the line that `node submit` printed for a job.
+/// Parses a dependency: a name, or the line that `mutirao submit` printed for a job.
 fn parse_dependency(text: &str) -> Result<ServiceName, InvalidInput> {
     let mut words = text.split_whitespace();
     match [words.next(), words.next()] {

@@ -1,4 +1,4 @@
-//! `node tool bridge`: gives programs in other languages a connection to a master over standard input and output.
+//! `mutirao tool bridge`: gives programs in other languages a connection to a master over standard input and output.
 //!
 //! The program writes protocol requests, each with an `ID`, and receives one response per request. The bridge handles
 //! credentials, TLS, file transfers, retries and failover. `docs/protocol/setup.md` specifies the messages. When
@@ -23,7 +23,7 @@ use crate::cli::node_args::RequestArgs;
 /// The maximum number of output chunks buffered while the program is not reading.
 const MAX_UNREAD: usize = 1024;
 
-/// Options of `node tool bridge`.
+/// Options of `mutirao tool bridge`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 #[command(mut_arg("json", |arg| arg.help("Has no effect, because all lines are JSON")))]

@@ -1,4 +1,4 @@
-//! `node tool load`: the options of the load tester, its report, and the comparison of two saved reports.
+//! `mutirao tool load`: the options of the load tester, its report, and the comparison of two saved reports.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};

@@ -1,4 +1,4 @@
-//! `node tool`: commands for testing a cluster and for sending raw requests to a node.
+//! `mutirao tool`: commands for testing a cluster and for sending raw requests to a node.
 
 pub(super) mod bridge;
 pub(super) mod load;

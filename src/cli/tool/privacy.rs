@@ -1,4 +1,4 @@
-//! `node tool privacy`: tells the Python package which files must stay in the lab. It is hidden, because only the
+//! `mutirao tool privacy`: tells the Python package which files must stay in the lab. It is hidden, because only the
 //! package of the same wheel calls it.
 //!
 //! It reads NUL-terminated paths with forward slashes, relative to the directory. For each, it prints a line with a
@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::cli::exit;
 use crate::cli::output::command_output::print;
 
-/// Options of `node tool privacy`.
+/// Options of `mutirao tool privacy`.
 #[derive(Args, Debug)]
 pub(crate) struct PrivacyArgs {
     /// The directory that contains the files

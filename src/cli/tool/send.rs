@@ -1,4 +1,4 @@
-//! `node tool send`: sends lines to a node and prints the answers.
+//! `mutirao tool send`: sends lines to a node and prints the answers.
 
 use std::io::{self, BufRead, BufReader, Write};
 
@@ -13,7 +13,7 @@ use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{OutputStyle, report_write_error};
 use crate::cli::output::pretty::pretty;
 
-/// Options of `node tool send`.
+/// Options of `mutirao tool send`.
 #[derive(Args, Debug)]
 #[command(mut_arg("connection_timeout", |arg| arg.default_value("5")))]
 pub(crate) struct SendArgs {

@@ -1,5 +1,5 @@
-//! `node top`: a terminal dashboard. Requests run on background threads, so the interface stays responsive if the node
-//! hangs.
+//! `mutirao top`: a terminal dashboard. Requests run on background threads, so the interface stays responsive if the
+//! node hangs.
 //!
 //! `rows` turns the state of the cluster into lines of text. `view` handles keys and draws.
 

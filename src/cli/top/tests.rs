@@ -1,4 +1,4 @@
-//! Tests that draw the `node top` screen into memory.
+//! Tests that draw the `mutirao top` screen into memory.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! The screen of `node top`: scrolling panes, or the explanation of one row. All text goes through
+//! The screen of `mutirao top`: scrolling panes, or the explanation of one row. All text goes through
 //! [`TopView::sanitise`].
 
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! Tests `node admin backup`, `node admin restore`, and restoring a plain copy of a state directory.
+//! Tests `mutirao admin backup`, `mutirao admin restore`, and restoring a plain copy of a state directory.
 
 use std::fs;
 

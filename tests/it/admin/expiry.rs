@@ -38,7 +38,8 @@ fn old_certificate(site: &SecuredDir, name: &str) {
     fs::write(site.path(&format!("certs/{name}.pem")), params.signed_by(&key, &issuer).unwrap().pem()).unwrap();
 }
 
-/// Builds parameters with the same subject as a certificate from `node admin cert`. That subject is only a common name.
+/// Builds parameters with the same subject as a certificate from `mutirao admin cert`. That subject is only a common
+/// name.
 fn pem_subject_params(pem: &str) -> rcgen::CertificateParams {
     use rustls::pki_types::pem::PemObject;
     let der = rustls::pki_types::CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
@@ -51,7 +52,7 @@ fn pem_subject_params(pem: &str) -> rcgen::CertificateParams {
     params
 }
 
-/// Runs `node doctor`, and returns the details of its findings about expiring credentials.
+/// Runs `mutirao doctor`, and returns the details of its findings about expiring credentials.
 fn warnings(site: &SecuredDir, node: &NodeProcess, access: &str) -> Vec<String> {
     let output = site.command(&format!("doctor {} --json --timeout 30 {access}", node.address())).output().unwrap();
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();

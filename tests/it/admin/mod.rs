@@ -1,4 +1,4 @@
-//! `node admin`: secrets, tokens, permissions, TLS, encryption at rest and backups.
+//! `mutirao admin`: secrets, tokens, permissions, TLS, encryption at rest and backups.
 
 #[cfg(unix)]
 mod backup;

@@ -1,5 +1,5 @@
-//! Tests `node admin setup` by running a cluster from the files that it generates. Installation under systemd is tested
-//! by `.ci/packaging`.
+//! Tests `mutirao admin setup` by running a cluster from the files that it generates. Installation under systemd is
+//! tested by `.ci/packaging`.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Tests how an operator observes apps: `node app logs`, events, the history, metrics and `node why`.
+//! Tests how an operator observes apps: `mutirao app logs`, events, the history, metrics and `mutirao why`.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! `node app`, with real masters, workers and programs.
+//! `mutirao app`, with real masters, workers and programs.
 
 #[cfg(target_os = "linux")]
 mod logs;

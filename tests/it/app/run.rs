@@ -1,4 +1,4 @@
-//! Tests `node app run` and related commands, with real masters, workers, web servers and a proxy.
+//! Tests `mutirao app run` and related commands, with real masters, workers, web servers and a proxy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

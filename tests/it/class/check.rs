@@ -1,4 +1,4 @@
-//! Tests `node class check` against our own node, and against the faulty programs in tests/fixtures/mistakes.
+//! Tests `mutirao class check` against our own node, and against the faulty programs in tests/fixtures/mistakes.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};

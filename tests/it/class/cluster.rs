@@ -1,4 +1,4 @@
-//! `node class check --start`, with the lesson's program, with bugs planted in it, and with our own node.
+//! `mutirao class check --start`, with the lesson's program, with bugs planted in it, and with our own node.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Tests `node class check` against generated student programs with known mistakes.
+//! Tests `mutirao class check` against generated student programs with known mistakes.
 //!
 //! `MUTIRAO_PARTNERS=300 cargo test --test it generated_programs -- --ignored --nocapture` tries that many teams with
 //! all cases. `MUTIRAO_FIRST_PARTNER` sets the seed of the first team. `MUTIRAO_CHECKER` is the path of another build

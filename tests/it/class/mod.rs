@@ -1,4 +1,4 @@
-//! `node class`: checker, partner and recorder.
+//! `mutirao class`: checker, partner and recorder.
 
 mod check;
 #[cfg(target_os = "linux")]

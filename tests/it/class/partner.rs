@@ -1,4 +1,4 @@
-//! Tests `node class partner` against itself, a real node and a plain client.
+//! Tests `mutirao class partner` against itself, a real node and a plain client.
 
 use serde_json::json;
 use tempfile::TempDir;

@@ -1,4 +1,4 @@
-//! Tests `node class record`, `node class replay`, and the starter programs in examples/classroom.
+//! Tests `mutirao class record`, `mutirao class replay`, and the starter programs in examples/classroom.
 
 use std::fs;
 use std::io::{Read, Write};

@@ -1,4 +1,4 @@
-//! The list of problems that need attention, tested with real processes in `node top` and in a real browser.
+//! The list of problems that need attention, tested with real processes in `mutirao top` and in a real browser.
 
 use serde_json::{Value, json};
 

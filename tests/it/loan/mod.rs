@@ -1,4 +1,4 @@
-//! `node loan`: lent slots and lending credit.
+//! `mutirao loan`: lent slots and lending credit.
 
 #[cfg(unix)]
 mod credit;

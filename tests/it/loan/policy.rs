@@ -1,4 +1,4 @@
-//! A machine's lending policy: `node loan pause` and `--lend-hours`. Alpha has the jobs, and beta owns the worker
+//! A machine's lending policy: `mutirao loan pause` and `--lend-hours`. Alpha has the jobs, and beta owns the worker
 //! `desk`.
 
 use std::fs;

@@ -1,4 +1,4 @@
-//! Tests `node lock` and `node schedule`.
+//! Tests `mutirao lock` and `mutirao schedule`.
 
 #[cfg(target_os = "linux")]
 mod run;

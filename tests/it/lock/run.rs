@@ -1,4 +1,4 @@
-//! Tests that `node lock run` never runs two commands at once, even when processes are killed, suspended or
+//! Tests that `mutirao lock run` never runs two commands at once, even when processes are killed, suspended or
 //! partitioned.
 
 use std::collections::BTreeMap;
@@ -91,7 +91,7 @@ fn exists(process: i32) -> bool {
     fs::read_to_string(format!("/proc/{process}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
-/// Spawns `node lock run` with the given options and command. The lease TTL defaults to one hour.
+/// Spawns `mutirao lock run` with the given options and command. The lease TTL defaults to one hour.
 fn spawn_holder(to: &str, options: &[&str], words: &[&str]) -> TestProcess {
     TestProcess::spawn(&mut holder_command(to, options, words))
 }
@@ -263,7 +263,7 @@ fn without_its_watchdog_the_command_dies_and_is_started_again() {
     journal.wait_starts(2);
     journal.assert_one_at_a_time();
     wait_until("it to name the cause", || candidate.stderr.text().contains("supervisor process"));
-    // If both `node lock run` and its watchdog are killed, the kernel kills the command.
+    // If both `mutirao lock run` and its watchdog are killed, the kernel kills the command.
     let (_, second) = journal.wait_starts(2);
     let watchdog = child_of(candidate.id());
     candidate.signal(Signal::STOP);

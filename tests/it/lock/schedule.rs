@@ -1,5 +1,5 @@
-//! Tests `node lock run` with a time limit, `node schedule run` with calendar schedules, and the output of
-//! `node schedule ls`.
+//! Tests `mutirao lock run` with a time limit, `mutirao schedule run` with calendar schedules, and the output of
+//! `mutirao schedule ls`.
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
 

@@ -1,4 +1,4 @@
-//! `node member drain`, `node member resume` and SIGTERM, among real masters and workers.
+//! `mutirao member drain`, `mutirao member resume` and SIGTERM, among real masters and workers.
 
 use rustix::process::Signal;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Tests cluster membership and `node member`: failure detection, consensus, worker adoption and draining.
+//! Tests cluster membership and `mutirao member`: failure detection, consensus, worker adoption and draining.
 
 #[cfg(unix)]
 mod address_reuse;

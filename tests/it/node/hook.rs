@@ -1,4 +1,4 @@
-//! Tests `--on-event` and `node admin test-event` with real processes. The tests of its policy have a virtual clock.
+//! Tests `--on-event` and `mutirao admin test-event` with real processes. The tests of its policy have a virtual clock.
 
 use std::fs;
 

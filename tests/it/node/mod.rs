@@ -1,4 +1,4 @@
-//! Tests `node master` and `node worker`: start-up, state directories and terminal output.
+//! Tests `mutirao master` and `mutirao worker`: start-up, state directories and terminal output.
 
 #[cfg(unix)]
 mod hook;

@@ -1,4 +1,4 @@
-//! Tests the proxy's status and admin routes, and `node proxy ls`.
+//! Tests the proxy's status and admin routes, and `mutirao proxy ls`.
 
 use std::io::{Seek, Write};
 use std::process::Command;

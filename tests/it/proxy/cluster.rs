@@ -1,4 +1,4 @@
-//! Tests `node tool cluster --nodes`, which supervises a set of web servers and a proxy.
+//! Tests `mutirao tool cluster --nodes`, which supervises a set of web servers and a proxy.
 
 use std::net::TcpListener;
 use std::process::{Command, Stdio};

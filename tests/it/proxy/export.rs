@@ -1,4 +1,4 @@
-//! `node proxy export`, alone and with the real nginx and HAProxy.
+//! `mutirao proxy export`, alone and with the real nginx and HAProxy.
 
 use std::fs;
 use std::os::unix::process::CommandExt;

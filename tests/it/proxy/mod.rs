@@ -1,4 +1,4 @@
-//! Tests of the load balancer, `node proxy`.
+//! Tests of the load balancer, `mutirao proxy`.
 
 mod admin;
 mod balance;

@@ -37,7 +37,7 @@ impl PipelineClient {
         succeeds(&mut self.command(line))
     }
 
-    /// Runs `node submit`, and returns the job id.
+    /// Runs `mutirao submit`, and returns the job id.
     fn submit(&self, line: &str) -> String {
         self.node(&format!("submit {line}")).split(' ').next().unwrap().to_owned()
     }

@@ -1,4 +1,4 @@
-//! Tests `node submit --file` with real processes: its progress messages, and that an interrupted submission resumes
+//! Tests `mutirao submit --file` with real processes: its progress messages, and that an interrupted submission resumes
 //! without losing or duplicating jobs.
 
 use std::collections::BTreeMap;

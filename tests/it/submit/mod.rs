@@ -1,4 +1,4 @@
-//! `node submit`: job files, and jobs with inputs, outputs, needs and dependencies.
+//! `mutirao submit`: job files, and jobs with inputs, outputs, needs and dependencies.
 
 #[cfg(unix)]
 mod after;

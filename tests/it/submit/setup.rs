@@ -1,4 +1,4 @@
-//! `--setup` of `node each` and `node submit`, on real workers.
+//! `--setup` of `mutirao each` and `mutirao submit`, on real workers.
 
 use std::fs;
 use std::process::Command;

@@ -39,7 +39,7 @@ fn is_executable(site: &SecuredDir, name: &str) -> bool {
     site.path(name).metadata().unwrap().permissions().mode() & 0o100 != 0
 }
 
-/// Builds a `node submit` command for a shell line.
+/// Builds a `mutirao submit` command for a shell line.
 fn submit(site: &SecuredDir, master: &TestMaster, options: &str, line: &str) -> Command {
     let mut command = site.command(&format!("submit --to {} shell.run {options} -- sh -c", master.address()));
     command.arg(line);

@@ -1,4 +1,4 @@
-//! `node tool load` against scripted servers and a node. Only counts and lower bounds of times are checked.
+//! `mutirao tool load` against scripted servers and a node. Only counts and lower bounds of times are checked.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};

@@ -1,3 +1,3 @@
-//! Tests of the `node tool` subcommands.
+//! Tests of the `mutirao tool` subcommands.
 
 mod load;

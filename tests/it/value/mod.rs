@@ -1,4 +1,4 @@
-//! `node value`, and shared values on the line protocol.
+//! `mutirao value`, and shared values on the line protocol.
 
 mod commands;
 #[cfg(unix)]

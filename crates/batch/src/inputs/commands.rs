@@ -1,4 +1,4 @@
-//! Handles inputs that are themselves shell commands, when `node each` is given no command or only `{}`.
+//! Handles inputs that are themselves shell commands, when `mutirao each` is given no command or only `{}`.
 
 use mutirao_wire::shell::{Shell, quoted};
 

@@ -1,5 +1,5 @@
-//! Reads the inputs of `node each` (lines, combinations of lists, or table rows), and turns each into a shell command
-//! line.
+//! Reads the inputs of `mutirao each` (lines, combinations of lists, or table rows), and turns each into a shell
+//! command line.
 //!
 //! Inputs are read lazily, so memory use does not grow with their number. Warnings go to standard error.
 
@@ -39,7 +39,7 @@ type InputValues = Vec<Vec<u8>>;
 /// Items that are read on demand.
 type LazyItems<T> = Box<dyn Iterator<Item = Result<T, String>> + Send>;
 
-/// One input of `node each`, which becomes one job.
+/// One input of `mutirao each`, which becomes one job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EachInput {
     /// The input's position, counted from 1.
@@ -52,7 +52,7 @@ pub struct EachInput {
     pub values: Vec<Vec<u8>>,
 }
 
-/// An iterator over the inputs of `node each`. An error says where and why reading failed, and is the last item.
+/// An iterator over the inputs of `mutirao each`. An error says where and why reading failed, and is the last item.
 pub struct EachInputs {
     values: LazyItems<InputValues>,
     names: Vec<String>,

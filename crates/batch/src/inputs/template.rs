@@ -1,4 +1,4 @@
-//! Substitutes the values of a `node each` input into a command line for `sh`, `bash` or `cmd.exe` (see `cmd.rs`).
+//! Substitutes the values of a `mutirao each` input into a command line for `sh`, `bash` or `cmd.exe` (see `cmd.rs`).
 //!
 //! A value with special characters is assigned to a variable, and its placeholder becomes a reference to that. The
 //! shell therefore never reads an input as code, even where this module misjudges the quotes around a placeholder.

@@ -196,7 +196,7 @@ pub fn cases() -> impl Iterator<Item = &'static CheckCase> {
     TABLES.iter().copied().flatten()
 }
 
-/// The options of a check. `node class check --help` describes the fields.
+/// The options of a check. `mutirao class check --help` describes the fields.
 pub struct CheckOptions {
     pub target: SocketAddr,
     pub worker_port: Option<u16>,

@@ -134,8 +134,8 @@ fn command(run: &CheckRun, result: &CaseResult) -> String {
     format!("node class check {} {}{named}", options.target, result.case.id)
 }
 
-/// A command that reproduces the case: the netcat one-liner if it is short enough, and otherwise the `node class check`
-/// command.
+/// A command that reproduces the case: the netcat one-liner if it is short enough, and otherwise the
+/// `mutirao class check` command.
 fn reproduction(run: &CheckRun, result: &CaseResult) -> String {
     // The loan checked by S3-CT06 spans other cases, so its transcript is incomplete.
     let is_whole = result.case.id != "S3-CT06" || result.case.role == CheckedRole::Worker;

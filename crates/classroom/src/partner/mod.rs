@@ -38,7 +38,7 @@ pub enum Misbehaviour {
     Drop,
 }
 
-/// The options of `node class partner`. See its `--help` for details.
+/// The options of `mutirao class partner`. See its `--help` for details.
 pub struct PartnerOptions {
     pub generation: CheckedGeneration,
     /// The listening address of a master or, for a worker, the address of its master.

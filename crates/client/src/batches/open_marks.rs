@@ -1,7 +1,6 @@
 //! Marks batches as open (incomplete) while one client submits their jobs.
 //!
-//! The *mark* is an entry in the cluster's replicated key-value store (a shared value). A *run* is one submission of
-//! jobs, for example by `node each`.
+//! The *mark* is an entry in the cluster's replicated key-value store (a shared value).
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::sleep;

@@ -4,7 +4,7 @@
 //! The batch is marked as open from before the first change until after the last. So after any interruption, the
 //! mixture of old and new jobs is not mistaken for a complete batch, and the next update reuses all finished work.
 //!
-//! A *run* is one submission of jobs, whose keys share a prefix. A *holder* is a master that has jobs of the batch.
+//! The keys of a run's jobs share a prefix. A *holder* is a master that has jobs of the batch.
 //!
 //! The client compares commands and inputs, so unchanged jobs send no files. The master compares the outputs of
 //! dependencies, because only it knows with which outputs a job has started.

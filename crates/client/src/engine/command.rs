@@ -3,8 +3,6 @@
 //!
 //! If no option applies, the job's `PARAMS` stay exactly as they were typed. An error message names the option; the job
 //! may then be partly modified, and must not be sent.
-//!
-//! A *run* is one submission of jobs, for example by `node each`. A *command* is a job of the `shell` service.
 
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::conda::{BUNDLE, CondaEnvironment};

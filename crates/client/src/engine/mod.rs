@@ -1,8 +1,8 @@
-//! The engine that runs a batch. `node submit`, `submit --file`, `each`, the library and the bridge supply it with jobs
-//! and show its [`EngineEvent`]s. It prints nothing, and fails with an [`Error`].
+//! The engine that runs a batch. `mutirao submit`, `submit --file`, `each`, the library and the bridge supply it with
+//! jobs and show its [`EngineEvent`]s. It prints nothing, and fails with an [`Error`].
 //!
-//! A *run* is one submission of jobs, which a later invocation may resume if it is interrupted. An *update* is a run
-//! that makes the batch match its jobs: it keeps the unchanged ones, and replaces or removes the others.
+//! A later invocation may resume an interrupted run. An *update* is a run that makes the batch match its jobs: it keeps
+//! the unchanged ones, and replaces or removes the others.
 //!
 //! ```text
 //!   BatchPlan ──start──> BatchRun ──> each JobDraft: keep the old job, or send files and job ──> clean up, close

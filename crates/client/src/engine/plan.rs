@@ -1,5 +1,4 @@
-//! The plan of a *run*, which is one submission of jobs: its settings, and which interrupted run it resumes. Nothing
-//! here changes anything on a master.
+//! The plan of a run: its settings, and which interrupted run it resumes. Nothing here changes anything on a master.
 //!
 //! A run resumes an interrupted one if both were addressed to the same master and have the same `work`: bytes with
 //! which the caller identifies the jobs, such as the digest of a job file.

@@ -1,5 +1,5 @@
-//! Records which jobs of a file or of `node each` were accepted. After an interruption, even by `kill -9`, the next run
-//! of the same work submits only the rest.
+//! Records which jobs of a file or of `mutirao each` were accepted. After an interruption, even by `kill -9`, the next
+//! run of the same work submits only the rest.
 //!
 //! ```text
 //!   <state>/submissions/<hash of master and work>-<n>      n: number among simultaneous runs of the same work

@@ -1,8 +1,7 @@
 //! The steps common to every batch run: find the batch and mark it as open, compare each job with the existing ones,
 //! and close the batch. A run that is dropped early leaves the batch marked as incomplete.
 //!
-//! A *run* is one submission of jobs. An *update* is a run that replaces the batch's jobs, but keeps the unchanged
-//! ones.
+//! An *update* is a run that replaces the batch's jobs, but keeps the unchanged ones.
 
 use std::sync::Arc;
 use std::time::Instant;

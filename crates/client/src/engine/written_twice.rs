@@ -1,5 +1,5 @@
-//! Refuses a job whose command names a file that two *runs* (separate submissions to one batch) of a dependency have
-//! both written. The job would get that file only in the numbered folders below `after/`, and so would fail or miss it.
+//! Refuses a job whose command names a file that two runs of a dependency have both written. The job would get that
+//! file only in the numbered folders below `after/`, and so would fail or miss it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;

@@ -23,9 +23,9 @@ use crate::user_files::links;
 /// Where a job finds an input with a nested relative path, such as `data/a.csv`.
 #[derive(Clone, Copy, PartialEq)]
 pub enum InputNaming {
-    /// Under its last component, `a.csv`. This is the default for `node submit`.
+    /// Under its last component, `a.csv`. This is the default for `mutirao submit`.
     LastPart,
-    /// Under its full path, `data/a.csv`. `node each` uses this, because its commands are written for the current
+    /// Under its full path, `data/a.csv`. `mutirao each` uses this, because its commands are written for the current
     /// directory.
     AsTyped,
 }

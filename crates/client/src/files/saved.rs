@@ -1,11 +1,11 @@
-//! Decides what to do with an existing file at an output's path, based on what earlier commands saved there.
+//! Decides what to do with an existing file at an output's path, based on what earlier invocations saved there.
 //! [`UserFiles`] makes the changes and keeps the old versions.
 //!
 //! An identical file is left alone, and an edited one is set aside. A file is removed only if the client itself wrote
 //! it for this batch, and its hash is unchanged.
 //!
-//! A *command* is one invocation of the client. The *journal* records the outputs that commands have saved. To *set
-//! aside* a file is to rename it to a hidden name in the same directory.
+//! The *journal* records the outputs that invocations have saved. To *set aside* a file is to rename it to a hidden
+//! name in the same directory.
 //!
 //! The journal is in the state directory, so that `out/*` matches nothing but the outputs.
 
@@ -35,39 +35,39 @@ use crate::user_files::{
     delay_exit, locked, trash,
 };
 
-/// A command's summary mentions the size of the trash once it reaches this many bytes.
+/// An invocation's summary mentions the size of the trash once it reaches this many bytes.
 const LARGE_TRASH_BYTES: u64 = 100_000_000;
 
-/// The trash is measured only if the command added at least this many bytes to it, because measuring is slow.
+/// The trash is measured only if the invocation added at least this many bytes to it, because measuring is slow.
 const MEASURE_THRESHOLD: u64 = 1_000_000;
 
-/// Tracks the outputs that one command saves, and those that earlier commands saved. Clones share this state.
+/// Tracks the outputs that one invocation saves, and those that earlier invocations saved. Clones share this state.
 #[derive(Clone)]
 pub struct SavedOutputs {
     pub files: UserFiles,
     batch: Option<String>,
-    /// The canonical paths of the command's output directories.
+    /// The canonical paths of the invocation's output directories.
     output_dirs: Arc<[PathBuf]>,
     pub(crate) is_update: bool,
-    /// The digest of the command, if it uses `--output .`. Except with `--update`, its jobs then receive earlier
+    /// The digest of the command line, if it uses `--output .`. Except with `--update`, its jobs then receive earlier
     /// outputs as inputs, as they would if they ran locally.
     pub merging_command: Option<u64>,
     /// Whether an update's jobs get the outputs that it has already saved, as the later calls of a program do.
     pub(crate) sends_current_outputs: bool,
-    /// The run whose outputs are being saved, if another command has started it.
+    /// The run whose outputs are being saved, if another invocation has started it.
     pub earlier_run: Option<String>,
-    /// The command's start time, in Unix nanoseconds.
+    /// The invocation's start time, in Unix nanoseconds.
     started_at: i64,
     state: Arc<Mutex<SavedOutputsState>>,
 }
 
-/// An output file that an earlier command saved, and that did not start out as one of the user's own files.
+/// An output file that an earlier invocation saved, and that did not start out as one of the user's own files.
 #[derive(Clone, Copy)]
 pub(super) struct EarlierOutput {
     pub is_edited: bool,
-    /// Whether the file was saved for this command's batch. Always true if this command has no batch.
+    /// Whether the file was saved for this invocation's batch. Always true if this invocation has no batch.
     pub is_same_batch: bool,
-    /// Whether the file was merged by an earlier run of the same command.
+    /// Whether the file was merged by an earlier run of the same command line.
     pub is_same_command: bool,
 }
 
@@ -78,14 +78,14 @@ struct SavedOutputsState {
     /// The content of each input, and whether `--input` names that file itself.
     inputs: BTreeMap<PathBuf, (Object, bool)>,
     /// The paths that this `--update` has saved or found up to date, and so does not remove as obsolete. Empty for
-    /// other commands.
+    /// other invocations.
     current: HashSet<PathBuf>,
     /// Paths that `--update` must not remove as obsolete outputs, including everything below them.
     protected: HashSet<PathBuf>,
     set_aside: Vec<String>,
     /// The files and links that an update has removed.
     removed: BTreeSet<PathBuf>,
-    /// The output files that this command overwrote with an older result.
+    /// The output files that this invocation overwrote with an older result.
     reverted: BTreeSet<PathBuf>,
     guests: GuestChanges,
 }
@@ -117,7 +117,7 @@ impl SavedOutputs {
         }
     }
 
-    /// Forgets the inputs, and treats the files as they are now as those from before the command.
+    /// Forgets the inputs, and treats the files as they are now as those from before the invocation.
     pub(super) fn start_afresh(&mut self) {
         self.started_at = nanoseconds_of(SystemTime::now());
         self.state().inputs.clear();
@@ -169,13 +169,13 @@ impl SavedOutputs {
         }
     }
 
-    /// Whether the inputs of the command may overlap with outputs.
+    /// Whether the inputs of the invocation may overlap with outputs.
     pub(super) fn may_overlap_inputs(&self) -> bool {
         self.is_update || !self.output_dirs.is_empty()
     }
 
     /// Whether the file at this canonical path is an unchanged output of this batch. Except with `--update`, only files
-    /// in this command's own output directories count: the command may be a later pipeline step, which needs the
+    /// in this invocation's own output directories count: the invocation may be a later pipeline step, which needs the
     /// earlier steps' outputs as inputs.
     pub(super) fn is_batch_output(&self, path: &Path, content: Option<Object>) -> bool {
         let is_sent = self.sends_current_outputs && self.state().current.contains(path);
@@ -188,12 +188,12 @@ impl SavedOutputs {
             })
     }
 
-    /// Whether this command uses `--update`, and the file is an earlier output of the batch being updated.
+    /// Whether this invocation uses `--update`, and the file is an earlier output of the batch being updated.
     pub fn is_updating(&self, path: &Path) -> bool {
         self.is_update && self.entry(&canonical(path)).is_some_and(|entry| self.belongs_to_batch(&entry))
     }
 
-    /// Whether any command has created this directory.
+    /// Whether any invocation has created this directory.
     pub fn has_created(&self, dir: &Path) -> bool {
         self.entry(&canonical(dir)).is_some_and(|entry| entry.source == FileSource::Written)
     }
@@ -235,14 +235,14 @@ impl SavedOutputs {
         })
     }
 
-    /// Whether the file at this canonical path has changed since the command started.
+    /// Whether the file at this canonical path has changed since the invocation started.
     pub(super) fn changed_since_start(&self, path: &Path) -> bool {
         FileStamp::current(path)
             .is_ok_and(|stamp| nanoseconds_of(stamp.last_change()) > on_clock_of(path, self.started_at))
     }
 
     /// Records new content for this canonical path in the journal, and then calls `change` to write it. In this order,
-    /// a killed command never leaves an output that looks like one of the user's files.
+    /// a killed invocation never leaves an output that looks like one of the user's files.
     pub(super) fn put<T>(
         &self,
         path: &Path,
@@ -251,7 +251,7 @@ impl SavedOutputs {
         is_new: bool,
         change: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<T> {
-        // A command that only saves new files need not read the journal.
+        // An invocation that only saves new files need not read the journal.
         let before = if is_new { None } else { self.entry(path) };
         self.record(path, content, source, Vec::new());
         change()
@@ -274,7 +274,7 @@ impl SavedOutputs {
         let exists = || path.symlink_metadata().is_ok_and(|found| found.is_dir());
         match (!exists()).then(|| self.files.create_dir_with_mode(path, mode)) {
             Some(Ok(())) => self.record(path, None, FileSource::Written, Vec::new()),
-            // Another command may have created the directory first.
+            // Another invocation may have created the directory first.
             Some(Err(error)) if !exists() => return Err(error),
             _ => {
                 self.mark_current(path);
@@ -364,7 +364,7 @@ impl SavedOutputs {
         let is_edited = match &entry {
             Some(entry) => entry.content != old.content(),
             // A file that is not in the journal may still be an output, saved from another directory or by an earlier
-            // release. It counts as edited only if it was modified after this command started or the job wrote the
+            // release. It counts as edited only if it was modified after this invocation started or the job wrote the
             // output. With `--update`, it always counts as edited.
             None => self.is_update || is_newer(on_clock_of(path, self.started_at.min(written.unwrap_or(i64::MAX)))),
         };
@@ -428,8 +428,8 @@ impl SavedOutputs {
         std::mem::take(&mut self.state().guests).warning(&undo.unwrap_or_default())
     }
 
-    /// Tells the user what guests changed, what the command removed or reverted, and how large the trash has grown.
-    /// Call this when the command finishes.
+    /// Tells the user what guests changed, what the invocation removed or reverted, and how large the trash has grown.
+    /// Call this when the invocation finishes.
     pub fn report(&self) {
         self.files.free_space(false);
         self.take_guest_warning().iter().for_each(|text| warn(text));
@@ -464,7 +464,7 @@ impl SavedOutputs {
         std::mem::take(&mut self.state().set_aside)
     }
 
-    /// Protects this path and its contents from removal, even though this command does not save it.
+    /// Protects this path and its contents from removal, even though this invocation does not save it.
     pub fn protect(&self, path: &Path) {
         self.state().protected.insert(canonical(path));
     }
@@ -490,7 +490,7 @@ impl SavedOutputs {
         self.record_unsaved(&[dir.to_owned()], &PostponedOutput { key, kind, stage, batch, ..Default::default() });
     }
 
-    /// Leaves the paths of a failed or detached job's `--output` as they are, and records them for a later command.
+    /// Leaves the paths of a failed or detached job's `--output` as they are, and records them for a later invocation.
     pub fn postpone(&self, job: &JobId, paths: &[PathBuf]) {
         self.record_unsaved(paths, &PostponedOutput { job: job.to_string(), ..Default::default() });
         paths.iter().filter(|path| !is_dash(path)).for_each(|path| self.protect(path));
@@ -515,7 +515,7 @@ impl SavedOutputs {
         self.state().journal.record(&path, JournalChange::Settled);
     }
 
-    /// Records whether the run or job with this id is undone. No later command saves the rest of an undone one.
+    /// Records whether the run or job with this id is undone. No later invocation saves the rest of an undone one.
     pub fn set_undone(&self, id: &str, is_undone: bool) {
         self.state().journal.record(Path::new(""), JournalChange::Undone(id.to_owned(), is_undone));
     }

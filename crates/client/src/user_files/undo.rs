@@ -1,12 +1,11 @@
 //! Reverts logged changes. It needs no master, and can be repeated after an interruption.
 //!
-//! A path is restored only if it is missing or still has the content that the command left. Its current content goes to
-//! the trash like any replaced file, so an undo can itself be undone. All removals happen before any restoration,
+//! A path is restored only if it is missing or still has the content that the invocation left. Its current content goes
+//! to the trash like any replaced file, so an undo can itself be undone. All removals happen before any restoration,
 //! because a renamed file exists only under its new name, and a case-insensitive file system may treat both names as
 //! the same.
 //!
-//! A *command* is one invocation of the client, and has one undo log. A *run* is one submission of jobs, and spans
-//! several commands if it was resumed.
+//! Each invocation has one undo log. A run spans several invocations if it was resumed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io::{self, ErrorKind};
@@ -75,7 +74,7 @@ impl UndoReport {
     }
 }
 
-/// Reverts the changes that commands in `directory` made for the target. With `is_redo`, reverts an earlier undo
+/// Reverts the changes that invocations in `directory` made for the target. With `is_redo`, reverts an earlier undo
 /// instead.
 pub fn undo(directory: &Path, target: UndoTarget<'_>, is_redo: bool) -> Result<UndoReport, UndoError> {
     let directory = canonical(directory);
@@ -129,7 +128,7 @@ pub fn undo(directory: &Path, target: UndoTarget<'_>, is_redo: bool) -> Result<U
     })
 }
 
-/// The logs of the commands that saved files in the current directory, oldest first.
+/// The logs of the invocations that saved files in the current directory, oldest first.
 fn saving_logs() -> impl Iterator<Item = UndoLog> {
     let logs = UndoLog::for_directory(&canonical(Path::new("."))).into_iter();
     logs.filter(|log| matches!(log.header.action, LoggedAction::Run { .. } | LoggedAction::Save))
@@ -145,7 +144,7 @@ pub fn logged_jobs() -> Vec<String> {
     saving_logs().flat_map(|log| log.changes().unwrap_or_default()).filter_map(|change| change.job).collect()
 }
 
-/// What a later command is about.
+/// What a later invocation is about.
 #[derive(Clone, Copy)]
 pub enum LogSubject<'a> {
     Batch(&'a str),
@@ -180,7 +179,7 @@ pub fn other_directories_of(batch: &str, directory: &Path) -> Vec<PathBuf> {
     runs.map(|log| log.header.directory.0).filter(|other| seen.insert(other.clone())).collect()
 }
 
-/// Whether a command in this directory is still submitting or collecting a run of this batch.
+/// Whether an invocation in this directory is still submitting or collecting a run of this batch.
 pub fn is_running(batch: &str, directory: &Path) -> bool {
     let is_locked = |log: &UndoLog| log.lock().is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
     UndoLog::for_directory(&canonical(directory)).iter().any(|log| is_run_of(log, batch) && is_locked(log))
@@ -224,7 +223,7 @@ fn select_logs<'a>(logs: &'a [UndoLog], target: UndoTarget<'_>) -> io::Result<(V
     Ok((chosen, false))
 }
 
-/// The changes in a log, or only those for a job. Also deletes the partial downloads that its command has left.
+/// The changes in a log, or only those for a job. Also deletes the partial downloads that its invocation has left.
 fn changes_to_revert(log: &UndoLog, job: Option<&str>) -> io::Result<Vec<FileChange>> {
     let mut changes = Vec::new();
     for line in log.lines()? {
@@ -242,7 +241,7 @@ fn changes_to_revert(log: &UndoLog, job: Option<&str>) -> io::Result<Vec<FileCha
     Ok(changes)
 }
 
-/// Reverts what a killed command has done for a job. `None` if that command still runs, or its log is gone.
+/// Reverts what a killed invocation has done for a job. `None` if that invocation still runs, or its log is gone.
 pub fn roll_back_killed(log_id: &str, job: &str) -> Option<UndoReport> {
     let log = UndoLog::for_directory(&canonical(Path::new("."))).into_iter().find(|log| log.id() == log_id)?;
     let file = log.lock().ok()?;
@@ -258,9 +257,9 @@ pub fn roll_back_killed(log_id: &str, job: &str) -> Option<UndoReport> {
     Some(revert(&files, &changes, &[]))
 }
 
-/// Reverts the wanted changes of earlier commands in the directory of `files`, and logs that there. Each of the `needed`
-/// paths must get the version from before its first wanted change. Otherwise nothing is changed, and the error lists
-/// those that cannot.
+/// Reverts the wanted changes of earlier invocations in the directory of `files`, and logs that there. Each of the
+/// `needed` paths must get the version from before its first wanted change. Otherwise nothing is changed, and the error
+/// lists those that cannot.
 pub(crate) fn take_back(
     files: &UserFiles,
     is_wanted: &dyn Fn(&FileChange) -> bool,
@@ -419,7 +418,7 @@ fn plan<'a>(
         let mut earliest = None;
         for change in history.iter().rev() {
             // If the file is missing, restore it even though the log says otherwise. Nothing is overwritten, and the
-            // command may have been killed just after moving the file to the trash.
+            // invocation may have been killed just after moving the file to the trash.
             if change.new.matches(version) || (version == FileVersion::Absent && change.old != FileVersion::Absent) {
                 version = change.old;
                 earliest = Some(*change);
@@ -430,7 +429,7 @@ fn plan<'a>(
             (is_writable(history[history.len() - 1].new), is_writable(found)) == (Some(true), Some(false));
         match earliest {
             Some(change) if is_protected_since && !found.matches(change.old) => report.edited.push(path.to_owned()),
-            // The user has deleted a file whose content the command had not changed.
+            // The user has deleted a file whose content the invocation had not changed.
             Some(change) if found == FileVersion::Absent && change.old.matches(history[history.len() - 1].new) => {}
             Some(change) if !is_reverted(path, found, change) => {
                 _ = reversals.insert(path, PathReversal { found, change })

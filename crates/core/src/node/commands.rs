@@ -1,6 +1,6 @@
 //! Access control for the `shell` service, which runs arbitrary commands as the node's OS user.
 //!
-//! Here, a *command* is a job or call of `shell`. A *welcome* is a native master's answer to a native worker's ALIVE.
+//! A *welcome* is a native master's answer to a native worker's ALIVE.
 //!
 //! An unauthenticated node that is reachable from other machines does not offer `shell`, and must not expose it through
 //! another node either:

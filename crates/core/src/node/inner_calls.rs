@@ -1,7 +1,5 @@
 //! Routes inner (nested) calls, which a service makes to another service while running a job or call.
 //!
-//! A *run* is one execution of a job or call on this node.
-//!
 //! The node that runs the service serves the call itself if it can. Otherwise a master routes it like a client's call,
 //! and a worker sends it to its master over their session. The worker names the attempt in which the call is nested,
 //! and the master accepts the call only while the worker holds that attempt. Inner calls take no slot and are never

@@ -1,4 +1,4 @@
-//! `node tool webserver`: a web server whose responses identify the server. Each connection has its own thread.
+//! `mutirao tool webserver`: a web server whose responses identify the server. Each connection has its own thread.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -1,4 +1,4 @@
-//! `node tool cluster --nodes`: runs web servers and a `node proxy` in front of them as one unit. `docs/proxy.md`
+//! `mutirao tool cluster --nodes`: runs web servers and a `mutirao proxy` in front of them as one unit. `docs/proxy.md`
 //! describes it for users. This file turns the options into the command lines of these processes.
 
 mod demo_server;
@@ -30,7 +30,7 @@ pub struct WebOptions {
     pub proxy_port: u16,
     /// Let the proxy listen on 0.0.0.0 instead of 127.0.0.1.
     pub public: bool,
-    /// The load balancing algorithm, as accepted by `node proxy --algorithm`.
+    /// The load balancing algorithm, as accepted by `mutirao proxy --algorithm`.
     pub algorithm: String,
     /// Whether to pin each client to one server with a cookie.
     pub sticky_sessions: bool,

@@ -1,10 +1,11 @@
-//! Prepares a working directory with the inputs of each run, and detects what the run has written there.
+//! Prepares a working directory with the inputs of each execution, and detects what the execution has written there.
 //!
-//! Inputs are copied from the store, so a run cannot affect the next one. After a run, its new and modified files are
-//! removed, and the directory is kept as a *spare*. The next run gets the spare that best matches its inputs, and only
-//! the differences are copied. Where the kernel reports changes, a run costs nothing for the inputs that it leaves alone.
+//! Inputs are copied from the store, so an execution cannot affect the next one. After an execution, its new and
+//! modified files are removed, and the directory is kept as a *spare*. The next execution gets the spare that best
+//! matches its inputs, and only the differences are copied. Where the kernel reports changes, an execution costs
+//! nothing for the inputs that it leaves alone.
 //!
-//! A *run* is one attempt of a job on this worker. A file's *stamp* is the metadata by which changes are detected.
+//! A file's *stamp* is the metadata by which changes are detected.
 
 mod input_tree;
 mod outputs;

@@ -109,7 +109,7 @@ impl ConsensusGroup {
         lease.map_or(0, |lease| lease.fence)
     }
 
-    /// Checks a claimed tick against the wall clock. The ticks of `node schedule run --every` are Unix times in
+    /// Checks a claimed tick against the wall clock. The ticks of `mutirao schedule run --every` are Unix times in
     /// seconds.
     pub(super) fn classify_tick(&self, name: &str, tick: u64, now: Time) -> TickClaim {
         let Some(unix) = self.wall.unix(now) else { return TickClaim::Next };

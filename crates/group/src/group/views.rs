@@ -179,7 +179,7 @@ impl ConsensusGroup {
         LeasesAnswer { index: ledger.index(), local: true, leases, more }
     }
 
-    /// A short description of the group, for `node status` and the printed registry.
+    /// A short description of the group, for `mutirao status` and the printed registry.
     pub fn summary(&self, now: Time) -> String {
         let answer = self.elect_answer(now);
         match (&answer.leader, &answer.reason) {

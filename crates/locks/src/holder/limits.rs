@@ -9,7 +9,7 @@
 //!
 //! The percentages are shares of the TTL with the default grace, which is 10 % between TERM and KILL. All times count
 //! from when a renewal was *sent* ([`HeldLease`]), on a clock that includes suspended time. If the watchdog is hung and
-//! does not kill the command, `node lock run` kills the watchdog and all processes below it.
+//! does not kill the command, `mutirao lock run` kills the watchdog and all processes below it.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(super) struct StopDeadlines {
     pub(super) term_at: Time,
     /// When the remaining processes get KILL.
     pub(super) kill_at: Time,
-    /// When `node lock run` itself kills the watchdog and all processes below it.
+    /// When `mutirao lock run` itself kills the watchdog and all processes below it.
     pub(super) backstop_at: Time,
 }
 
@@ -84,7 +84,7 @@ mod tests {
                 prop_assert!(limits.term_at.since(lease.renew_at()) >= ttl / 7);
                 prop_assert_eq!(limits.kill_at.since(limits.term_at), grace);
                 prop_assert!(limits.term_at <= limits.kill_at);
-                // At least 25 ms separate the watchdog's KILL, the fallback KILL by `node lock run`, and the time by
+                // At least 25 ms separate the watchdog's KILL, the fallback KILL by `mutirao lock run`, and the time by
                 // which all processes must be gone.
                 let step = Duration::from_millis(25);
                 prop_assert!(limits.backstop_at.since(limits.kill_at) >= ttl / 41 && ttl / 40 >= step);

@@ -1,8 +1,8 @@
-//! The lock holder behind `node lock run` and `node schedule run`: it acquires and renews a lease, and runs a command
-//! while it holds it.
+//! The lock holder behind `mutirao lock run` and `mutirao schedule run`: it acquires and renews a lease, and runs a
+//! command while it holds it.
 //!
 //! ```text
-//!   node lock run ── LEASE ACQUIRE, RENEW, TICK, RELEASE ──> any master
+//!   mutirao lock run ── LEASE ACQUIRE, RENEW, TICK, RELEASE ──> any master
 //!       │   │ state_machine  decides: (input, now) -> outputs                 requests   chooses the nodes to ask
 //!       │   │ runner         executes the outputs: threads, clock, signals    limits     when a command must stop
 //!       │                                                                     timetable  which tick is due
@@ -17,11 +17,12 @@
 //! ```
 //!
 //! Three processes make sure that the command never outlives its lease, even if one of them is killed, stopped or hung.
-//! If `node lock run` fails, the watchdog stops the command. If the watchdog fails, `node lock run` stops the command,
-//! and the system kills the first process of the command. If both fail, the system still kills that process.
+//! If `mutirao lock run` fails, the watchdog stops the command. If the watchdog fails, `mutirao lock run` stops the
+//! command, and the system kills the first process of the command. If both fail, the system still kills that process.
 //!
 //! The watchdog is that of [`mutirao_process::tree`], which also says which processes belong to the command. On
-//! Windows, a thread and a job object take its place, so nothing stops the command while `node lock run` is suspended.
+//! Windows, a thread and a job object take its place, so nothing stops the command while `mutirao lock run` is
+//! suspended.
 
 mod alarm;
 mod known_group;

@@ -1,7 +1,7 @@
 //! The I/O driver for the lock state machine: it executes the candidate's outputs, and feeds events back to it. Each
 //! thread waits for one kind of event.
 //!
-//! The *candidate* is that state machine, which competes for the lease. A *run* is one execution of the user's command.
+//! The *candidate* is that state machine, which competes for the lease.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -138,7 +138,7 @@ struct CandidateRunner<'a> {
     idle: Arc<Mutex<Vec<Connection>>>,
     known_group: Arc<Mutex<KnownGroup>>,
     running: Option<LeasedCommand>,
-    /// Publishes the status of runs for `node schedule ls`. `None` unless the command runs on a schedule.
+    /// Publishes the status of runs for `mutirao schedule ls`. `None` unless the command runs on a schedule.
     recorder: Option<ScheduleRecorder>,
 }
 

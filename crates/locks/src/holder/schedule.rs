@@ -94,7 +94,7 @@ impl TickSchedule {
         if let TickSchedule::Every(every) = self { CLOCK_TOLERANCE.min(*every) } else { CLOCK_TOLERANCE }
     }
 
-    /// The schedule as `node schedule ls` shows it.
+    /// The schedule as `mutirao schedule ls` shows it.
     pub(super) fn text(&self) -> String {
         match self {
             TickSchedule::Every(every) if every % 3600 == 0 => format!("every {}h", every / 3600),

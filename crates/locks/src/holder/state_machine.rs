@@ -1,5 +1,5 @@
-//! Decides when `node lock run` acquires, renews and releases its lease, and when it starts and stops the command. It
-//! is a state machine, `(input, now) -> outputs`, without clock, socket or process.
+//! Decides when `mutirao lock run` acquires, renews and releases its lease, and when it starts and stops the command.
+//! It is a state machine, `(input, now) -> outputs`, without clock, socket or process.
 //!
 //! ```text
 //!                granted, and confirmed if that took long        command ends
@@ -12,8 +12,8 @@
 //! grant or a refusal. The lease is thus not granted to a process that has already left. The candidate gives up on its
 //! own only if no answer comes; its exit then withdraws the request.
 //!
-//! A *candidate* is a process that competes for the lease, and a *grant* is one acquisition of it. A *run* is one
-//! execution of the command, and a *tick* is a time at which a schedule is due.
+//! A *candidate* is a process that competes for the lease, and a *grant* is one acquisition of it. A *tick* is a time
+//! at which a schedule is due.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The UDP socket for gossip. It is bound to the same address and port as the master's TCP listener.
 //!
 //! With a secret, only encrypted packets reach the core, which rejects replays. The source of a datagram may be forged,
-//! so the only replies sent to it are *echoes*, with which `node doctor` tests the port. They are rate-limited, and
+//! so the only replies sent to it are *echoes*, with which `mutirao doctor` tests the port. They are rate-limited, and
 //! never longer than the request. Nothing is logged for a single datagram.
 
 use std::io::{self, ErrorKind};
@@ -25,7 +25,7 @@ use crate::{Discovery, LOG, Security};
 
 const _: () = assert!(MAX_PACKET_BYTES + SEAL_OVERHEAD <= MAX_DATAGRAM_BYTES);
 
-/// The echo rate limit per IP address. One run of `node doctor` usually needs two echoes.
+/// The echo rate limit per IP address. One run of `mutirao doctor` usually needs two echoes.
 const ECHOES_PER_SECOND: u32 = 32;
 
 pub(crate) struct GossipSocket {

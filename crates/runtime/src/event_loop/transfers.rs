@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use mutirao_auth::{Rights, Secret, TokenAuthority};
 use mutirao_core::{CoreView, Input};
 use mutirao_http::FileRequest;
-use mutirao_service::{Report, Workspace};
+use mutirao_service::Workspace;
 use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
 use mutirao_transfer::{DetachedStream, TransferHandler, TransferHost, TransferMailbox, Transfers};
 use mutirao_transport::Certificates;

@@ -1,6 +1,4 @@
 //! Runs a worker's services and app instances, and passes on their output.
-//!
-//! A *run* is one execution of a service method: an attempt of a job, or a call.
 
 pub mod instances;
 mod listeners;

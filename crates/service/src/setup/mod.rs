@@ -2,9 +2,9 @@
 //! built.
 //!
 //! Setups in the same *family* can reuse a directory: they have the same command, variables and name, and come from the
-//! same user of the same master or neighbour. A directory is prepared for one *run* (a set of jobs submitted together)
-//! at a time, and only while no job is using it. It is emptied first, unless a setup has succeeded there with the same
-//! inputs and nothing has changed since.
+//! same user of the same master or neighbour. A directory is prepared for one run at a time, and only while no job is
+//! using it. It is emptied first, unless a setup has succeeded there with the same inputs and nothing has changed
+//! since.
 //!
 //! ```text
 //!   setups/FAMILY-N/files          the inputs, and the files that the setup produced

@@ -1,7 +1,7 @@
 //! Runs a job that has a setup: first the setup, unless another job of the same run has already done it, and then the
 //! command.
 //!
-//! Here a *run* is a set of jobs that were submitted together. A *resident* command's process stays alive between jobs.
+//! A *resident* command's process stays alive between jobs.
 
 use std::cell::Cell;
 use std::io;

@@ -1,4 +1,4 @@
-//! Experiments with gossip in clusters of up to 10,000 nodes: `node tool simulate --gossip`.
+//! Experiments with gossip in clusters of up to 10,000 nodes: `mutirao tool simulate --gossip`.
 //!
 //! Each experiment takes a seed and returns its measurements, or the guarantee that was violated. The same seed gives
 //! the same result.

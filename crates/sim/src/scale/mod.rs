@@ -1,4 +1,4 @@
-//! Measures how well many masters share their slots: `node tool simulate --lending`.
+//! Measures how well many masters share their slots: `mutirao tool simulate --lending`.
 //!
 //! The masters and workers are complete nodes with default settings, and no faults are injected. Jobs arrive according
 //! to an [`ArrivalPattern`], and the result is compared with an *ideal pool*: a single queue for all slots, with no

@@ -27,7 +27,7 @@ struct FakeProcess {
 struct SupervisorSim {
     planner: SupervisorPlanner,
     now: Time,
-    /// The processes configured by `node up`.
+    /// The processes configured by `mutirao up`.
     configured: Vec<ManagedProcess>,
     revision: String,
     is_down: bool,

@@ -1,4 +1,4 @@
-//! `node invite --ssh`: installs this executable on other machines through the user's `ssh`, and makes each join the
+//! `mutirao invite --ssh`: installs this executable on other machines through the user's `ssh`, and makes each join the
 //! lab or, if it is a member, switch to that executable.
 //!
 //! ```text

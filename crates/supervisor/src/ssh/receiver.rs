@@ -1,5 +1,5 @@
-//! The host's side of `node invite --ssh`. It runs from a temporary copy, installs itself, and then runs `join` or `up`
-//! with the installed executable.
+//! The host's side of `mutirao invite --ssh`. It runs from a temporary copy, installs itself, and then runs `join` or
+//! `up` with the installed executable.
 //!
 //! Every check comes before the first change. A member keeps its role, its options and the path of its executable, and
 //! one that is down stays down. The only option that can be set from afar is `--confine`, and it cannot be unset.

@@ -1,4 +1,4 @@
-//! Applies new `node up` options to a running worker without stopping any job.
+//! Applies new `mutirao up` options to a running worker without stopping any job.
 //!
 //! The lending policy and limits are applied in the running process. Everything else needs a [`PendingRestart`].
 //!

@@ -1,7 +1,5 @@
 //! Runs a job with files on a worker: fetches the inputs, runs the service and uploads the outputs. Only then is the
-//! core told that the run has finished, so a finished job's files are durable.
-//!
-//! A *run* is one execution of a service on this worker: here, one attempt of a job.
+//! core told that the execution has finished, so a finished job's files are durable.
 
 mod cache;
 mod checkpoint;

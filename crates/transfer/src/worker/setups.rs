@@ -49,7 +49,7 @@ fn select_tree(setup: &SetupSpec, all: &Tree, common: &Tree, datasets: &[TreePat
     let mut pending = Vec::new();
     if let Some(paths) = &setup.inputs {
         for path in paths {
-            // `node submit` may strip leading components from an input's path, so try each suffix.
+            // `mutirao submit` may strip leading components from an input's path, so try each suffix.
             let mut suffixes = TreePath::parse(path).into_iter().flat_map(|path| path.suffixes());
             match suffixes.find(|suffix| all.get(suffix).is_some()) {
                 None if datasets.iter().any(|dataset| super::datasets::overlaps(dataset, path)) => {}

@@ -1,4 +1,4 @@
-//! The messages of `node doctor`: the `DOCTOR` task, and the echo datagram that tests UDP.
+//! The messages of `mutirao doctor`: the `DOCTOR` task, and the echo datagram that tests UDP.
 
 use std::time::Duration;
 

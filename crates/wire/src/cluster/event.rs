@@ -35,7 +35,7 @@ declare! {
 /// Tags that control how a kind of event is displayed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum EventTag {
-    /// The event is about loans, workers or saturation, so `node loan ls --follow` shows it.
+    /// The event is about loans, workers or saturation, so `mutirao loan ls --follow` shows it.
     Farm,
     /// The event may recur while the same condition lasts. Events without this tag report a change of state.
     Repeats,

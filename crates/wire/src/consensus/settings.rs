@@ -1,4 +1,4 @@
-//! The table of group-wide settings, with their names, units and ranges. SETTINGS, `node setting set` and the ledger
+//! The table of group-wide settings, with their names, units and ranges. SETTINGS, `mutirao setting set` and the ledger
 //! all use it.
 //!
 //! A setting is an option that every node can safely change at run time. Its value is a JSON number, or a keyword for
@@ -93,7 +93,7 @@ macro_rules! declare_names {
 for_each_setting!(declare_names);
 
 impl SettingName {
-    /// The name on the wire and in `node setting set`.
+    /// The name on the wire and in `mutirao setting set`.
     pub const fn as_str(self) -> &'static str {
         self.form().name
     }

@@ -2,8 +2,6 @@
 //! process serves one job after the other. Both are specified in the `PARAMS` of `shell.run`; `docs/protocol/setup.md`
 //! describes them.
 //!
-//! A *run* is the jobs that one invocation of a client submits.
-//!
 //! A master marks the origin of a result with the key of its job (`with_origin`). Worker ids would prove nothing,
 //! because a lender chooses them. A lender never sees the key, so a result without the right mark is not trusted.
 

@@ -1,5 +1,5 @@
-//! `node class generate` and `node class compare`: send a master many tasks, to show whether borrowed workers speed it
-//! up. This is the course's test case CT_14.
+//! `mutirao class generate` and `mutirao class compare`: send a master many tasks, to show whether borrowed workers
+//! speed it up. This is the course's test case CT_14.
 //!
 //! The protocol cannot query a task's status, so completion can only be tracked on a native master, where tasks are
 //! jobs.

@@ -1,4 +1,4 @@
-//! `node class manifest`: creates, checks and imports the manifests in which student teams list their nodes for each
+//! `mutirao class manifest`: creates, checks and imports the manifests in which student teams list their nodes for each
 //! other.
 
 use std::net::IpAddr;

@@ -1,4 +1,5 @@
-//! The circle tables in `node member ls`. Each member lab gets one row, regardless of how many masters either lab has.
+//! The circle tables in `mutirao member ls`. Each member lab gets one row, regardless of how many masters either lab
+//! has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

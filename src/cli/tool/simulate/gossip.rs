@@ -1,4 +1,4 @@
-//! `node tool simulate --gossip`: prints how gossip behaves in large clusters and under faults.
+//! `mutirao tool simulate --gossip`: prints how gossip behaves in large clusters and under faults.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! `node tool simulate --lending`: compares lending in clusters of various sizes with an ideal single pool of all their
-//! slots.
+//! `mutirao tool simulate --lending`: compares lending in clusters of various sizes with an ideal single pool of all
+//! their slots.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! `node tool simulate`: simulates many clusters and farms with faults, each from its own seed.
+//! `mutirao tool simulate`: simulates many clusters and farms with faults, each from its own seed.
 
 pub(super) mod gossip;
 pub(super) mod lending;
@@ -51,7 +51,7 @@ enum Scenario {
     LostRelease,
 }
 
-/// Options of `node tool simulate`.
+/// Options of `mutirao tool simulate`.
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SimulateArgs {
     /// Number of seeds to run

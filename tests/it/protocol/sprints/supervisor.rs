@@ -1,4 +1,4 @@
-//! Tests `node class supervisor` with reports from student programs and from real masters.
+//! Tests `mutirao class supervisor` with reports from student programs and from real masters.
 
 use std::io::BufRead;
 use std::net::Shutdown;

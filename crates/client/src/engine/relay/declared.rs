@@ -29,7 +29,7 @@ pub(super) fn work_dir() -> TreePath {
     TreePath::default().child("work".as_ref())
 }
 
-/// The declared files, given as the `node each` options of the same names. Paths are relative to `base`.
+/// The declared files, given as the `mutirao each` options of the same names. Paths are relative to `base`.
 #[derive(Clone, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub(super) struct DeclaredFiles {

@@ -1,5 +1,5 @@
-//! Stores, as JSON lines, the edits that the jobs of one client command (such as a `node each` line) have made to the
-//! user's files. The last line about an input or a run wins.
+//! Stores, as JSON lines, the edits that the jobs of one client command (such as a `mutirao each` line) have made to
+//! the user's files. The last line about an input or a run wins.
 //!
 //! The line that marks a job as saved is its commit record. If it is missing, the next run of the command rolls that
 //! job back.

@@ -1,9 +1,8 @@
 //! Remembers which jobs of a command have changed the user's files, so that repeating the command neither applies an
 //! edit twice nor leaves a stale result.
 //!
-//! Here a *command* is what the user typed, such as a `node each` line, and a *run* is one submission of its jobs. An
-//! *input* is usually the set of values from which one job is made. The jobs of a complete run are forgotten, unless it
-//! was an `--update`.
+//! Here "command" is short for a command line. An *input* is usually the set of values from which one job is made. The
+//! jobs of a complete run are forgotten, unless it was an `--update`.
 //!
 //! ```text
 //!   edit_log  stores what each job was sent and has changed;  history: compares that with the files as they are

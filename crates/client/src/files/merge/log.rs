@@ -1,9 +1,9 @@
-//! Records what a merging run has sent and changed, so that a later command can continue it or merge its retried jobs.
+//! Records what a merging run has sent and changed, so that a later invocation can continue it or merge its retried
+//! jobs.
 //!
 //! Each run has a file of JSON lines. A change is logged before it is made, so a killed client leaves none unrecorded.
 //!
-//! A *run* is one submission of jobs with `--output .`. A *command* is one invocation of the client, so a run that was
-//! resumed spans several.
+//! Only runs with `--output .` have this log. One that was resumed spans several invocations.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -30,7 +30,8 @@ const EXTENSION: &str = "merges";
 /// One line of the merge log. Paths are escaped as in a listing.
 #[derive(Deserialize, Serialize)]
 enum MergeLogLine {
-    /// A command started or resumed the run. That command merges all jobs, including those that were merged before.
+    /// An invocation started or resumed the run. That invocation merges all jobs, including those that were merged
+    /// before.
     Started,
     /// The jobs run in this project.
     Project(ProjectSpec),
@@ -93,7 +94,7 @@ pub(super) struct MergeLog {
     sent: BTreeMap<TreePath, FileVersion>,
     /// The last change of each path.
     merged: HashMap<TreePath, LastChange>,
-    /// The jobs that an earlier command of the run submitted. See [`MergeLogLine::Kept`].
+    /// The jobs that an earlier invocation of the run submitted. See [`MergeLogLine::Kept`].
     kept: HashSet<String>,
     /// The failed or postponed jobs, which may still be merged later.
     pub(super) failed: HashSet<String>,

@@ -4,9 +4,8 @@
 //! that cannot be merged go to [`CONFLICTS_DIR`]. Results are untrusted: nothing is changed in `.git`, and nothing
 //! outside the project except through the user's own symlinks.
 //!
-//! The *project* is the current directory, to which a command with `--project` has changed. A *run* is one submission
-//! of jobs, which a later invocation may resume. A *local loop* is a shell loop that would run the same commands in the
-//! project, one after another.
+//! The *project* is the current directory, to which a command with `--project` has changed. A *local loop* is a shell
+//! loop that would run the same commands in the project, one after another.
 //!
 //! ```text
 //!   plan     decides what to do with each path, and finds conflicts;  commit: applies the plan

@@ -38,7 +38,7 @@ fn leave(number: u64) -> GroupWrite {
 }
 
 /// A write that replaces the whole state with a group whose ledger snapshot is at `index`, as after founding a group or
-/// `node member recover`.
+/// `mutirao member recover`.
 fn begin(number: u64, index: u64, term: u64) -> GroupWrite {
     let GroupWrite::Belong { state_id, membership } = belong(number) else { unreachable!() };
     let GroupWrite::Snapshot { head, text } = snapshot(index, term) else { unreachable!() };
