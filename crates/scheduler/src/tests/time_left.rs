@@ -18,7 +18,7 @@ fn the_usual_duration_of_a_batch_holds_jobs_back_unless_they_resume_or_the_worke
     for (name, seconds) in [("0", 20), ("1", 500), ("2", 20)] {
         let attempt = bench.queue.start(bench.number(name), &id("w"), bench.now).unwrap().attempt;
         bench.now = bench.now + SECOND * seconds;
-        let success = (Outcome::Ok(mutirao_wire::Json::null()), Cause::Other);
+        let success = Outcome::Ok(mutirao_wire::Json::null());
         bench.scheduler.finish(&mut bench.queue, &attempt, &id("w"), success, bench.now);
     }
     let need = |name| bench.matcher().requirements_of_job(bench.number(name)).unwrap().time;
