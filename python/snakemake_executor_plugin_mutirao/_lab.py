@@ -83,7 +83,7 @@ class Lab:
         variables = {name: value for name, value in os.environ.items() if _SETTINGS.fullmatch(name)}
         params: Fields = {
             "command": ["bash", "rule", job.rule.name, *(f"{name}={value}" for name, value in job.wildcards.items())],
-            # A worker from 0.7 on fills in MUTIRAO_VIEW.
+            # The worker fills in MUTIRAO_VIEW.
             "env": {
                 "LANG": "C",
                 **variables,

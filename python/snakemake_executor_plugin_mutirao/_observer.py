@@ -1,9 +1,9 @@
 """Runs a step's command on a Linux worker, and reports what it looks for among the files that were not sent.
 
-`rule` starts it as `_observer.py shown|own|away PLAN TOP COMMAND...`, with any Python from 3.7 and the step's standard
-error as descriptor 3. With `shown`, the worker's program has mounted the step's directory at the project's path. With
-`own`, which only workers of 0.6 need, this module does. Just before the command, it creates `TOP/.observed`. If it ends
-without that, the worker lacks something, and nothing has run.
+`rule` starts it as `_observer.py shown|away PLAN TOP COMMAND...`, with any Python from 3.7 and the step's standard
+error as descriptor 3. With `shown`, the worker's program has mounted the step's directory at the project's path.
+Just before the command, this module creates `TOP/.observed`. If it ends without that, the worker lacks something, and
+nothing has run.
 
 A seccomp filter stops the command at each system call that takes a path, and ptrace reads that path. So the cost does
 not depend on the files that the step leaves alone, and neither mount options nor the kind of program matter.
@@ -69,8 +69,6 @@ _CONT, _SEIZE, _LISTEN, _GET_SYSCALL_INFO = 7, 0x4206, 0x4208, 0x420E
 # Follow fork, vfork, clone, exec and seccomp, and kill the command if this process dies.
 _OPTIONS = 0x2 | 0x4 | 0x8 | 0x10 | 0x80 | 0x100000
 _EVENT_SECCOMP, _EVENT_STOP, _WAIT_FOR_ALL = 7, 128, 0x40000000
-_NEW_MOUNTS, _NEW_USERS = 0x20000, 0x10000000
-_BIND, _RECURSIVE, _SLAVE = 0x1000, 0x4000, 0x80000
 
 _SYSTEM = ("/usr/", "/bin/", "/sbin/", "/lib/", "/lib64/", "/etc/", "/sys/", "/proc/", "/var/lib/", "/var/cache/")
 _TEMPORARY = ("/tmp/", "/var/tmp/", "/dev/shm/")
@@ -80,9 +78,6 @@ _GRACE = 1.0
 
 # How many seconds processes that outlive the command may take to finish their files.
 _MAX_LINGER = 30
-
-# Providing a path takes a mount for each entry of the deepest directory on it that exists.
-_MAX_MOUNTS = 1000
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -108,64 +103,10 @@ def _is_within(path: str, directory: str) -> bool:
     return f"{path}/".startswith(directory.rstrip("/") + "/")
 
 
-def _bind(source: str, target: str) -> None:
-    _call("mount", os.fsencode(source), os.fsencode(target), None, _BIND | _RECURSIVE, None)
-
-
-def _enter_namespace() -> None:
-    user, group = os.geteuid(), os.getegid()
-    _call("unshare", _NEW_MOUNTS | (_NEW_USERS if user else 0))
-    if user:
-        _write("/proc/self/setgroups", "deny")
-        _write("/proc/self/uid_map", f"{user} {user} 1")
-        _write("/proc/self/gid_map", f"{group} {group} 1")
-    # No mount may reach the worker's own namespace, where `rule` deletes the stand-ins of `_provide`.
-    _call("mount", None, b"/", None, _RECURSIVE | _SLAVE, None)
-
-
-def _provide(path: str, source: str, stand_in: str) -> None:
-    """Shows `source` at `path`. If that does not exist, `stand_in` takes the place of a directory above it."""
-    above = path
-    while not (os.path.isdir(above) and os.access(above, os.R_OK | os.X_OK)):
-        above = os.path.dirname(above)
-    if above == path:
-        return _bind(source, path)
-    below = os.path.relpath(path, above)
-    entries = [entry for entry in os.scandir(above) if entry.name != below.split("/")[0]]
-    if len(entries) > _MAX_MOUNTS:
-        raise OSError(f"{above} has too many entries")
-    os.makedirs(f"{stand_in}/{below}")
-    for entry in entries:
-        copy = f"{stand_in}/{entry.name}"
-        with contextlib.suppress(FileNotFoundError):
-            if entry.is_symlink():
-                os.symlink(os.readlink(entry), copy)
-            else:
-                (os.mkdir if entry.is_dir() else _write)(copy)
-                _bind(entry.path, copy)
-    _bind(source, f"{stand_in}/{below}")
-    if above == "/":
-        _bind(stand_in, stand_in)
-        os.chroot(stand_in)
-    else:
-        _bind(stand_in, above)
-
-
 def _check_own_path(project: str, top: str) -> None:
     needed = [top, f"{top}/bin/.venv/bin/python", *filter(None, map(os.environ.get, ("CONDA_PREFIX", "TMPDIR")))]
     if os.path.realpath(project) != project or any(_is_within(os.path.realpath(it), project) for it in needed):
         raise OSError("the project's path has another meaning on this worker")
-
-
-def _move_to_own_path(plan: dict[str, list[str]], top: str) -> None:
-    [project] = plan["project"]
-    stand_in = f"{top}/bin/.stand-in-{os.urandom(4).hex()}"
-    work = os.getcwd()
-    _enter_namespace()
-    for cache in plan.get("sources", ()):
-        _provide(cache, f"{work}/{os.environ['MUTIRAO_STEP']}/sources", f"{stand_in}-sources")
-    _provide(project, work, stand_in)
-    os.chdir(project)
 
 
 class _Finished(Exception):
@@ -500,10 +441,8 @@ def main(where: str, plan_file: str, top: str, *command: str) -> int:
             plan.setdefault(word, []).append(detail)
     marker = f"{top}/.observed"
     try:
-        if where != "away":
+        if where == "shown":
             _check_own_path(plan["project"][0], top)
-        if where == "own":
-            _move_to_own_path(plan, top)
         if "trusted" in plan and "watched" not in plan:
             _start(list(command), marker)
         project = _Project(plan, top)

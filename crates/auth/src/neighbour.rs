@@ -1,7 +1,7 @@
 //! Tokens with the role `neighbour`, for masters of other clusters.
 //!
 //! Code that reads [`Claims`] must not mistake a neighbour for a [`TokenRole`] of this cluster. These tokens therefore
-//! have their own type, and the published API rejects them.
+//! have their own type, and [`inspect`](crate::inspect) rejects them.
 
 use mutirao_wire::expiry::CredentialLifetime;
 use mutirao_wire::{Token, is_valid_name};

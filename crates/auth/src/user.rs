@@ -1,7 +1,7 @@
 //! Tokens with the role `user`, which isolate the users of a shared cluster from each other.
 //!
 //! A user has no general permissions. The allowed requests are listed where requests are checked, so a new task or
-//! route is denied by default. Like neighbours' tokens, these have their own type, and the published API refuses them.
+//! route is denied by default. Like neighbours' tokens, these have their own type, and `Claims` cannot hold them.
 //!
 //! Each user has a separate namespace for job keys, batches and file sets. The master stores them under names that
 //! contain the user's name.
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_knows_only_the_published_roles_refuses_the_token() {
+    fn a_reader_that_knows_only_the_cluster_wide_roles_refuses_the_token() {
         let token = issue("ana", &[]).unwrap();
         assert!(inspect(&token).is_err());
         assert!(serde_json::from_value::<Claims>(crate::token::read_unverified(&token).unwrap()).is_err());

@@ -18,7 +18,6 @@ pub struct TeamManifest {
     /// `telemetry_destination`: the collector that receives reports.
     pub collector: Option<Master>,
     /// The entries whose `version` is missing or wrong.
-    #[doc(hidden)]
     pub unversioned: Vec<String>,
 }
 

@@ -57,8 +57,7 @@ pub fn retry(
             record_of(master, &found.job_id, RecordsQuery::default())
         }
     };
-    let mut retry =
-        RetryRequest { job: job.clone(), options: options.clone(), files: None, tree: false, lab_only: false };
+    let mut retry = RetryRequest { job: job.clone(), options: options.clone(), files: None, lab_only: false };
     let upload = || {
         let record = before.as_ref().ok_or_else(|| {
             io::Error::other("the master did not report the job's inputs, so they cannot be replaced")

@@ -172,7 +172,7 @@ fn stuck_job(record: &JobRecord) -> Option<(String, OperatorAlert)> {
             format!("No worker offers {service}, so its jobs wait"),
             "Start a worker that offers this service, or cancel the job",
         ),
-        Cause::TooOld => (
+        Cause::Unsupported => (
             format!("A job of {service} has options that no worker supports"),
             "Start a mutirao worker, or cancel the job",
         ),

@@ -21,7 +21,6 @@ pub struct Head<'a> {
     /// The method, such as `GET`.
     pub method: &'a str,
     /// The target as it was sent.
-    #[doc(hidden)]
     pub target: &'a str,
     /// The path, not decoded. `*` if `OPTIONS` asks about the whole server.
     pub path: &'a str,

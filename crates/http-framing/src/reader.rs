@@ -72,7 +72,6 @@ impl Reader {
     }
 
     /// Like [`Reader::read`], for a handler that may allow long bodies.
-    #[doc(hidden)]
     pub fn read_with_handler<R: RequestHandler>(
         &mut self,
         input: &mut &[u8],

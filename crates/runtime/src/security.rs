@@ -1,8 +1,8 @@
 //! The settings that decide who may use a node.
 //!
-//! `Security` also has fields for gossip over UDP, files, replication and encryption, which must stay here because they
-//! are part of the published API. They are passed on to [`ProtocolConfig`](crate::ProtocolConfig) and
-//! [`StorageConfig`](crate::StorageConfig), where new settings belong.
+//! `Security` also has fields for gossip over UDP, files, replication and encryption, because users of the library set
+//! them here. They are passed on to [`ProtocolConfig`](crate::ProtocolConfig) and
+//! [`StorageConfig`](crate::StorageConfig), which the library does not export.
 
 use ipnet::IpNet;
 use mutirao_auth::Secret;

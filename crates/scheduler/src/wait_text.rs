@@ -24,7 +24,7 @@ impl WaitReason<'_> {
             Self::TooLittleTime { is_busy } => busy_or(is_busy, Cause::NoTime),
             Self::DesktopInUse { is_busy, .. } | Self::OnlyBorrowedFree { is_busy } => busy_or(is_busy, Cause::Other),
             Self::FailingWorkers { is_busy } => busy_or(is_busy, Cause::FailsHere),
-            Self::Unsupported { is_busy } | Self::NoSandbox { is_busy, .. } => busy_or(is_busy, Cause::TooOld),
+            Self::Unsupported { is_busy } | Self::NoSandbox { is_busy, .. } => busy_or(is_busy, Cause::Unsupported),
             Self::NeedsUnmet => Cause::NeedsUnmet,
             Self::NotOffered => Cause::NotOffered,
             Self::NeedsUnavailable | Self::Unavailable(_) => Cause::Other,

@@ -78,36 +78,26 @@ pub trait LocalDataset: std::fmt::Debug + Send + Sync + std::panic::RefUnwindSaf
 #[derive(Debug)]
 pub struct Workspace {
     /// Contains [`JobFiles::dir`], and the spill files for output that is too long for the result.
-    #[doc(hidden)]
     pub root: PathBuf,
     /// The maximum file size that the master accepts.
     pub(super) max_bytes: u64,
     files: OnceLock<JobFiles>,
     /// The job's datasets, which are in [`JobFiles::dir`] only while the command runs.
-    #[doc(hidden)]
     pub datasets: OnceLock<Vec<Arc<dyn LocalDataset>>>,
-    #[doc(hidden)]
     pub project: OnceLock<JobProject>,
     has_spilled: AtomicBool,
     /// Whether the sandbox has denied a guest something of which its master did not know when it stopped the job.
-    #[doc(hidden)]
     pub has_unreported_denial: AtomicBool,
-    #[doc(hidden)]
     pub checkpoint: Option<Arc<Checkpoint>>,
     /// For a run that resumes from a checkpoint, the output that earlier attempts wrote outside it.
-    #[doc(hidden)]
     pub unsaved_outputs: OnceLock<UnsavedOutput>,
     /// The `PARAMS` of the assignment and their parsed form, which is empty for services other than `shell`.
-    #[doc(hidden)]
     pub command: Option<(Json, Arc<CommandSpec>)>,
     /// Whether the job belongs to another master, which has borrowed the slot.
-    #[doc(hidden)]
     pub is_guest: bool,
     /// Access to the worker's setups, if the command has a setup.
-    #[doc(hidden)]
     pub setups: Option<super::setup::SetupAccess>,
     /// The number of the setup's lease, if the setup had succeeded before the job arrived. That lease outlives the run.
-    #[doc(hidden)]
     pub ready_setup: Option<u64>,
     /// Asks the master whether the command may still start.
     pub(super) start_check: OnceLock<MasterCallback<Result<(), (crate::Failure, Cause)>>>,
@@ -127,7 +117,6 @@ impl<T> std::fmt::Debug for MasterCallback<T> {
 }
 
 impl Workspace {
-    #[doc(hidden)]
     pub fn new(root: PathBuf, max_bytes: u64) -> Workspace {
         Workspace {
             root,
@@ -152,38 +141,32 @@ impl Workspace {
 
     /// Sets the grace period after TERM to `requested`. The worker's `limit` caps both that period and the total time
     /// to stop. `checkpoint` lists the job's checkpoint paths, relative to [`JobFiles::dir`].
-    #[doc(hidden)]
     pub fn set_stop(&mut self, requested: Duration, limit: Duration, checkpoint: Option<Vec<PathBuf>>) {
         self.grace = requested.min(limit);
         self.time_to_stop = max_stop_time(requested, checkpoint.is_some()).min(limit);
         self.checkpoint = checkpoint.map(|paths| Arc::new(Checkpoint::new(self.dir(), paths)));
     }
 
-    #[doc(hidden)]
     pub fn dir(&self) -> PathBuf {
         self.root.join("files")
     }
 
     /// The conda environment of the command, if it has one.
-    #[doc(hidden)]
     pub fn environment(&self) -> Option<&super::setup::JobCondaEnv> {
         self.setups.as_ref()?.environment.as_ref()
     }
 
     /// Sets the function that fetches the variables of `--inherit-env`.
-    #[doc(hidden)]
     pub fn set_variables_source(&self, fetch: impl Fn() -> io::Result<InheritedVariables> + Send + Sync + 'static) {
         self.variables.get_or_init(|| MasterCallback(AssertUnwindSafe(Box::new(fetch))));
     }
 
     /// Sets a check that runs after the setup and must succeed for the command to start.
-    #[doc(hidden)]
     pub fn set_start_check(&self, check: impl Fn() -> Result<(), (crate::Failure, Cause)> + Send + Sync + 'static) {
         self.start_check.get_or_init(|| MasterCallback(AssertUnwindSafe(Box::new(check))));
     }
 
     /// Records that the inputs have arrived. `input` is the name of [`JobFiles::input`].
-    #[doc(hidden)]
     pub fn set_inputs(&self, input: Option<&Path>) {
         self.checkpoint.iter().for_each(|checkpoint| checkpoint.begin());
         let dir = self.dir();
@@ -195,13 +178,11 @@ impl Workspace {
     }
 
     /// The job's files. `None` if the workspace is used only to spill long output.
-    #[doc(hidden)]
     pub fn files(&self) -> Option<&JobFiles> {
         self.files.get()
     }
 
     /// Whether the workspace may contain outputs: the job has files, or long output was spilled to a file.
-    #[doc(hidden)]
     pub fn is_used(&self) -> bool {
         self.files().is_some() || self.has_spilled.load(Ordering::SeqCst)
     }

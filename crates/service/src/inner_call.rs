@@ -20,7 +20,6 @@ const MAX_IN_FLIGHT: usize = 512;
 const IN_CALL: &str = "; in a call of ";
 
 /// Receives the result of an inner call. It must return quickly.
-#[doc(hidden)]
 pub type CallCallback = Box<dyn FnOnce(Result<Json, Failure>) + Send>;
 
 /// Starts a call to `name` (`SERVICE` or `SERVICE.METHOD`), limited to `timeout`. On error, no call is made and

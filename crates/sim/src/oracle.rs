@@ -98,7 +98,7 @@ pub(super) trait Oracle {
     /// Adds this oracle's counters to those of the run.
     fn add_stats(&self, _stats: &mut Tally) {}
 
-    /// Adds the counters for which the published [`Tally`] has no field.
+    /// Adds the counters for which [`Tally`] has no field.
     fn add_coverage(&self, _total: &mut Coverage) {}
 }
 

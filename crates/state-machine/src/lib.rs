@@ -73,7 +73,6 @@ pub struct LinkId(pub u64);
 
 impl LinkId {
     /// A virtual link for the requests that this node sends to its own group. No real connection has this id.
-    #[doc(hidden)]
     pub const OWN: LinkId = links::LinkOwner::Node.link(0);
 
     /// Whether this node opened the connection.

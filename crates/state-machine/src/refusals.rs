@@ -1,5 +1,5 @@
-//! The message texts with which a worker refuses a job. Masters of earlier releases match on them, so they must not
-//! change.
+//! The texts with which a worker refuses a job, and the summary of a failure. They are for people; code decides by the
+//! `Cause` that accompanies them.
 
 use mutirao_wire::slots::denial_in;
 use mutirao_wire::{Json, abridge};
@@ -9,7 +9,7 @@ pub const DRAINING: &str = "the worker is draining";
 pub const MOVING: &str = "the worker is about to go to another master";
 pub const NO_GUESTS: &str = "the owner of the worker does not lend it now";
 
-/// `SLOTS_BUSY`, `NO_ROOM` and `UNACKNOWLEDGED` are the fixed endings of the messages of a worker that has no capacity
+/// `SLOTS_BUSY`, `NO_ROOM` and `UNACKNOWLEDGED` are the endings of the messages of a worker that has no capacity
 /// for a job. A count may precede them, as in "all 4 slots are busy".
 pub const SLOTS_BUSY: &str = " slots are busy";
 pub const NO_ROOM: &str = "the worker has no room for what the job needs";

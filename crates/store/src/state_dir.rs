@@ -89,7 +89,6 @@ impl StateDir {
     }
 
     /// Like [`StateDir::find`], but uses `base` itself if it is an emptied or damaged state directory.
-    #[doc(hidden)]
     pub fn find_for_restore(base: &Path, owner: Owner<'_>) -> Result<StateDir, StateError> {
         if base.join(LOCK).exists() { StateDir::lock(base, LOCK_TIMEOUT) } else { StateDir::find(base, owner) }
     }
@@ -99,7 +98,6 @@ impl StateDir {
     ///
     /// # Errors
     /// The errors of [`StateDir::find`].
-    #[doc(hidden)]
     pub fn find_only_master(base: &Path) -> Result<Option<StateDir>, StateError> {
         let dirs =
             if base.join(super::jobs::JOBS).exists() { vec![base.to_owned()] } else { dir_names::master_dirs(base) };
@@ -274,7 +272,6 @@ impl StateDir {
     }
 
     /// The directory together with the cipher for its data.
-    #[doc(hidden)]
     pub fn dir(&self) -> DataDir {
         DataDir { path: self.path.clone(), cipher: self.keyring.as_ref().map(Keyring::cipher).unwrap_or_default() }
     }

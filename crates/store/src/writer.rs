@@ -29,7 +29,6 @@ impl Writer {
     }
 
     /// Keeps the directory locked until the writer is dropped.
-    #[doc(hidden)]
     pub fn hold(mut self, dir: StateDir) -> Writer {
         self._dir = Some(dir);
         self

@@ -4,13 +4,12 @@ use super::{SourceFile, assert_rule_holds};
 
 /// The functions that may return a string as their error: a path prefix, and a substring of the signature.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    // Earlier releases published these signatures.
-    ("crates/core/src/node/startup.rs", "fn agree("),
-    ("crates/core/src/node/startup.rs", "fn lend("),
+    // The library exports this signature.
+    ("crates/wire/src/jobs/needs.rs", "fn with_named("),
+    // The callers of these only show the text.
     ("crates/state-machine/src/record.rs", "fn apply("),
     ("crates/wire/src/consensus/settings.rs", "fn read("),
     ("crates/wire/src/course/payload.rs", "fn of("),
-    ("crates/wire/src/jobs/needs.rs", "fn with_named("),
     ("crates/wire/src/consensus/ledger_json.rs", "fn from_json("),
 ];
 

@@ -60,7 +60,7 @@ words! {
         /// No worker offers the service.
         NotOffered = "NOT_OFFERED",
         /// No worker supports the job's options.
-        TooOld = "TOO_OLD",
+        Unsupported = "TOO_OLD",
         /// No worker has the Python that the job needs.
         NoPython = "NO_PYTHON",
         /// No worker meets the job's other resource requirements.
@@ -124,7 +124,7 @@ impl Cause {
 
     /// Whether workers offer the service, but none meets the job's requirements.
     pub fn is_unplaceable(self) -> bool {
-        matches!(self, Cause::TooOld | Cause::NoPython | Cause::NeedsUnmet | Cause::NoTime)
+        matches!(self, Cause::Unsupported | Cause::NoPython | Cause::NeedsUnmet | Cause::NoTime)
     }
 }
 

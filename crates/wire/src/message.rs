@@ -111,17 +111,13 @@ cloned_once! {
         /// `KICK` with a job: requeues a BURIED or NOK job. The receiver answers [`Body::JobAnswer`].
         Kick(JobRef),
         /// `RETRY`: requeues a finished job with changes. The receiver answers [`Body::RetryAnswer`].
-        #[doc(hidden)]
         Retry(Box<crate::RetryRequest>),
         /// `RETRY` / `OK`: the current state of the job. It gets no reply.
-        #[doc(hidden)]
         RetryAnswer(Box<crate::RetryAnswer>),
         /// `REQUEUE`: stops a running job and puts it at the end of its queue. The attempt does not count. The receiver
         /// answers [`Body::RequeueAnswer`].
-        #[doc(hidden)]
         Requeue(JobRef),
         /// `REQUEUE` / `OK`: the current state of the job. It gets no reply.
-        #[doc(hidden)]
         RequeueAnswer(Box<crate::JobView>),
         /// `SUBMIT`, `RESULT`, `CANCEL`, `BURY` or `KICK` without other fields: requests usage help. The receiver
         /// answers [`Body::UsageAnswer`].
@@ -136,7 +132,6 @@ cloned_once! {
         /// given byte offset. It gets no reply.
         OutputTaken(Box<OutputTaken>),
         /// `RESULT` with `EVENT` `PROGRESS`: what a job has printed so far. It gets no reply.
-        #[doc(hidden)]
         Progress(Box<crate::AttemptProgress>),
         /// `JOBS`: requests the state of the queue. The receiver answers [`Body::JobsAnswer`].
         Jobs(Box<JobsQuery>),
@@ -151,13 +146,10 @@ cloned_once! {
         /// `BATCHES` / `OK`: a page of the batches.
         BatchesAnswer(Box<super::BatchesAnswer>),
         /// `BATCH`: requests the jobs or the size of a batch. A master answers [`Body::BatchAnswer`].
-        #[doc(hidden)]
         Batch(Box<crate::batch::BatchQuery>),
         /// `BATCH` with `ACTION`: changes a batch. A master answers [`Body::BatchAnswer`] once the change is stored.
-        #[doc(hidden)]
         BatchChange(Box<crate::batch::BatchChange>),
         /// `BATCH` / `OK`: the result of a batch query or change.
-        #[doc(hidden)]
         BatchAnswer(Box<crate::batch::BatchAnswer>),
         /// `QUEUES`: lists the queues and their shares of the workers. A master answers [`Body::QueuesAnswer`].
         Queues(Box<super::NamesQuery>),
@@ -169,26 +161,20 @@ cloned_once! {
         StatsAnswer(Box<StatsAnswer>),
         /// `STATS` with `FAILING`: lists the workers on which jobs are failing. The receiver answers
         /// [`Body::FailingAnswer`].
-        #[doc(hidden)]
         Failing(Box<crate::FailingQuery>),
         /// `STATS` / `OK`: the workers on which jobs fail. It gets no reply.
-        #[doc(hidden)]
         FailingAnswer(Box<crate::FailingAnswer>),
         /// `TIMELINE`: lists when and where attempts ran. A master answers [`Body::TimelineAnswer`].
-        #[doc(hidden)]
         Timeline(Box<crate::timeline::TimelineQuery>),
         /// `TIMELINE` / `OK`: a page of the attempts.
-        #[doc(hidden)]
         TimelineAnswer(Box<crate::timeline::TimelineAnswer>),
 
         /// `CALL` with `SERVICE`: invokes a method immediately. The receiver answers [`Body::CallAnswer`], an error, or
         /// [`Body::Redirect`]. The error's `RETRY` says whether calling again is safe and may help.
         Call(Box<Call>),
         /// `CALL` with `CALL_DEPTH`: a service calls another one. A master answers [`Body::CallAnswer`] or an error.
-        #[doc(hidden)]
         InnerCall(Box<crate::inner_call::InnerCall>),
         /// `CALL` with `WITHDRAW`: cancels a call. The call is answered, but the withdrawal is not.
-        #[doc(hidden)]
         Withdrawal(Box<crate::inner_call::CallWithdrawal>),
         /// `CALL` / `OK` with `RESULT`: the result of the call. It gets no reply.
         CallAnswer(Box<CallAnswer>),
@@ -244,7 +230,6 @@ cloned_once! {
         },
         /// A [`Body::Query`] that a master sends for a job whose parameters have other keys besides `USER`. Used only
         /// for sending: the receiver decodes it as a plain query.
-        #[doc(hidden)]
         QueryWith(super::Json),
         /// `{"TASK":"NO_TASK"}`: there is nothing to do now. The worker asks again later.
         NoTask,
@@ -254,7 +239,6 @@ cloned_once! {
         /// `{"TASK":"STOP",...}`: a master no longer wants this attempt. It gets no reply.
         JobStop(Box<JobStop>),
         /// `{"TASK":"NEEDS",...}`: the resources that the next [`Body::Job`] takes on the worker. It gets no reply.
-        #[doc(hidden)]
         JobNeeds(Box<crate::needs::AttemptNeeds>),
         /// `STATUS` `OK` or `NOK`: a worker reports a result. A master answers [`Body::StatusAck`].
         WorkerStatus(Box<WorkerStatus>),
@@ -311,11 +295,9 @@ cloned_once! {
         MembersQuestion,
         /// `MEMBERS` with `EXERCISE`: asks whether the master has only been used for classroom exercises, that is, has
         /// never had a secret or user data. A master answers [`Body::ExerciseAnswer`].
-        #[doc(hidden)]
         Exercise(Box<crate::exercise::ExerciseQuery>),
         /// `MEMBERS` / `OK`: whether the master has only been used for classroom exercises, and so has never had a
         /// secret or user data. It gets no reply.
-        #[doc(hidden)]
         ExerciseAnswer(Box<crate::exercise::ExerciseAnswer>),
         /// `MEMBERS` / `OK`: the members of the group. It gets no reply.
         MembersAnswer(Box<MembersAnswer>),
@@ -384,22 +366,17 @@ cloned_once! {
         LoanDone(Box<LoanDone>),
         /// `LOANS` with `TOTALS`: requests the slot time that the receiver has lent to and borrowed from each other
         /// master. The receiver answers with one page of these totals.
-        #[doc(hidden)]
         Totals(Box<crate::credit::TotalsQuery>),
         /// `LOANS` / `OK` with `TOTALS`: one page of the slot time lent to and borrowed from each other master. It gets
         /// no reply.
-        #[doc(hidden)]
         TotalsAnswer(Box<crate::credit::TotalsAnswer>),
         /// `LOANS` with `GUESTS`: lists the neighbours and the guest jobs that they run here. A master answers with one
         /// page.
-        #[doc(hidden)]
         Guests(Box<crate::guests::GuestsQuery>),
         /// `LOANS` / `OK` with `GUESTS`: the neighbours, and a page of their jobs. It gets no reply.
-        #[doc(hidden)]
         GuestsAnswer(Box<crate::guests::GuestsAnswer>),
 
         /// `SLOTS`: a message between two masters about lent slots. It gets no reply.
-        #[doc(hidden)]
         Slots(Box<crate::slots::SlotMessage>),
         /// `WHY`: asks why something is in its current state, or lists the node's latest decisions. The receiver
         /// answers [`Body::WhyAnswer`], or `NOT_FOUND`.
@@ -412,27 +389,21 @@ cloned_once! {
         /// `DOCTOR` / `OK`: what `mutirao doctor` compares between nodes. It gets no reply.
         DoctorAnswer(Box<crate::cluster::doctor::DoctorAnswer>),
         /// `DOCTOR` with `DISK`: requests the disk's status. The receiver answers [`Body::DiskAnswer`].
-        #[doc(hidden)]
         Disk(Box<crate::cluster::doctor::DiskQuery>),
         /// `DOCTOR` / `OK`: the state of the disk. It gets no reply.
-        #[doc(hidden)]
         DiskAnswer(Box<crate::cluster::doctor::DiskAnswer>),
         /// `DOCTOR` with `EXPIRY`: requests the expiry times of tokens and certificates. The receiver answers
         /// [`Body::ExpiryAnswer`].
-        #[doc(hidden)]
         Expiry(Box<crate::cluster::expiry::ExpiryQuery>),
         /// `DOCTOR` / `OK`: the lifetimes of tokens and certificates. It gets no reply.
-        #[doc(hidden)]
         ExpiryAnswer(Box<crate::cluster::expiry::ExpiryAnswer>),
         /// `HISTORY`: search the ended jobs and past events of all masters. A master answers [`Body::HistoryAnswer`].
         History(Box<HistoryQuery>),
         /// `HISTORY` / `OK`: a page of the entries that were found. It gets no reply.
         HistoryAnswer(Box<HistoryAnswer>),
         /// `ACCOUNTING`: requests the usage totals of a period. A master answers [`Body::AccountingAnswer`].
-        #[doc(hidden)]
         Accounting(Box<crate::accounting::AccountingQuery>),
         /// `ACCOUNTING` / `OK`: a page of the totals. It gets no reply.
-        #[doc(hidden)]
         AccountingAnswer(Box<crate::accounting::AccountingAnswer>),
 
         /// `PUBLISH`: set or delete a shared value. A master answers [`Body::PublishAnswer`] once that is durable.
@@ -513,7 +484,6 @@ cloned_once! {
         Error(Box<ErrorAnswer>),
         /// A third-party program's answer to `LOAD`, or the reason why it is invalid. Only decoded by sessions that
         /// poll the load.
-        #[doc(hidden)]
         PeerLoad(Box<Result<crate::third_party::PeerLoad, String>>),
     }
 }

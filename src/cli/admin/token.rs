@@ -107,7 +107,7 @@ pub(crate) struct RevokeArgs {
 }
 
 pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
-    // Accept a leading `+`, as in `+90d`, for backward compatibility.
+    // Accept a leading `+`, as in `+90d`.
     parse_duration(text.strip_prefix('+').unwrap_or(text)).ok_or_else(|| DurationArg::EXPECTED.to_owned())
 }
 

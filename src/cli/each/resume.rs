@@ -94,7 +94,7 @@ pub(super) fn resume(
         return Ok(());
     }
     plan.is_private = dir.is_none();
-    let by_position = legacy_run_key(plan, first);
+    let by_position = positional_run_key(plan, first);
     if plan.has_record(by_position.as_bytes()) {
         plan.resume_by_position(by_position.as_bytes());
         return Ok(());
@@ -165,7 +165,7 @@ fn run_key(
 }
 
 /// The run key of stored records that identify inputs only by position.
-fn legacy_run_key(plan: &mut BatchPlan, first: &Submit) -> String {
+fn positional_run_key(plan: &mut BatchPlan, first: &Submit) -> String {
     let Submit { params, priority, delay, timeout, attempts, .. } = first;
     let JobOptions { batch, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, .. } = &plan.options;
     let after = &plan.options.after.as_deref().map(|After { names, take, any, .. }| {
@@ -214,7 +214,7 @@ mod tests {
              output: [] }, \"f\")"
         );
         let first = Submit { params: Json::new("[1]").unwrap(), ..args.job.defaults(&"shell".parse().unwrap()) };
-        let by_position = legacy_run_key(&mut args.job.plan(&args.request.to, false, true), &first);
+        let by_position = positional_run_key(&mut args.job.plan(&args.request.to, false, true), &first);
         assert_eq!(
             by_position.rsplit_once(' ').unwrap().0,
             "each Submit { service: shell, method: run, params: [1], priority: 4, delay: 1.5s, timeout: None, \

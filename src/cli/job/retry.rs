@@ -128,7 +128,6 @@ impl RetryArgs {
             job: JobRef::Id(job.view.job_id.clone()),
             options: self.options(is_cancelled(job)),
             files: None,
-            tree: false,
             lab_only: false,
         }));
         let mut connection = to.open_at(master);

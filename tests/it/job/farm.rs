@@ -258,7 +258,7 @@ fn what_shell_run_prints_arrives_complete_and_unchanged() {
     let _worker = worker(&master, "w1", &["--slots", "1", "--allow-exec"]);
     let file = master.directory().join("noise");
     let path = file.to_str().unwrap();
-    // This is more output than version 0.1 ever showed for one job.
+    // This is more output than fits in one message.
     let bytes = noise(1_500_000);
     std::fs::write(&file, &bytes).unwrap();
     let ran = run(["submit", "--to", &master.address(), "--wait", "shell.run", "--", "cat", path]);

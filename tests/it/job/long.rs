@@ -43,12 +43,12 @@ fn the_masters_time_limit_is_mentioned_once_for_commands_without_their_own() {
 }
 
 #[test]
-fn a_master_without_a_time_limit_names_none_and_serves_older_workers_after_a_restart() {
+fn a_master_without_a_time_limit_names_none_and_serves_third_party_workers_after_a_restart() {
     let mut master = TestMaster::start(&["--job-timeout", "none"]);
     assert!(!exits(0, &mut client(&master, "submit shell -- true")).1.contains("limit"));
     master.crash();
-    let mut older = master.node.client();
-    older.ask(r#"{"WORKER":"ALIVE","WORKER_UUID":"older","SLOTS":1,"SERVICES":["shell"]}"#);
+    let mut third_party = master.node.client();
+    third_party.ask(r#"{"WORKER":"ALIVE","WORKER_UUID":"other","SLOTS":1,"SERVICES":["shell"]}"#);
     wait_until("the job to start", || master.count("RUNNING") == 1);
     assert_eq!(master.ask(&json!({"TASK": "RECORDS"}))["JOBS"][0]["TIMEOUT_MS"], 365 * 86_400_000_u64);
 }

@@ -10,14 +10,12 @@ const MAX_READS: usize = 64;
 
 impl Connection {
     /// A clone of the socket, to be used only for waiting with `peek`. `None` if not connected.
-    #[doc(hidden)]
     pub fn socket(&self) -> Option<TcpStream> {
         self.link.as_ref()?.stream.socket.try_clone().ok()
     }
 
     /// Appends the available lines to `lines` without blocking. Returns whether more data may be pending that `peek`
     /// would not show. A failure closes the connection.
-    #[doc(hidden)]
     pub fn read_available(&mut self, lines: &mut Vec<Vec<u8>>) -> Result<bool, ConnectionError> {
         let address = self.address.clone();
         let Some(link) = &mut self.link else { return Err(ConnectionError::Closed(address)) };

@@ -55,8 +55,7 @@ impl BatchRun {
         let needs = &draft.options.needs;
         let slots = Some(needs.slots()).filter(|slots| *slots != record.options.needs.slots());
         let options = RetryOptions { cancelled: true, slots, memory: needs.memory(), timeout: draft.submit.timeout };
-        let retry =
-            RetryRequest { job: job.clone(), options, files: None, tree: false, lab_only: draft.options.lab_only };
+        let retry = RetryRequest { job: job.clone(), options, files: None, lab_only: draft.options.lab_only };
         ask_about(&mut holder, &job, &Body::Retry(Box::new(retry)))?;
         (self.plan.show)(EngineEvent::Explanation(&format!(
             "note: job {id} is resumed, not replaced, because a new job cannot use its checkpoint; only changes \

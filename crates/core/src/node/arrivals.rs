@@ -163,7 +163,7 @@ impl Arrivals<'_> {
         let Some(loans) = &mut self.loans else { return ArrivalStatus { terms, ..ArrivalStatus::default() } };
         if let Some(owner) = owner {
             if let Some(lender) = older {
-                loans.set_legacy_peer(&lender, true);
+                loans.set_speaks_2025(&lender, true);
             }
             // A native worker that belongs to another master but has no loan is either orphaned or unaware of its new
             // owner.

@@ -435,8 +435,7 @@ impl SlotLinks {
         self.table.values_mut().for_each(|link| link.last_received = (link.last_received + lost).min(now));
     }
 
-    /// Whether the latest link to any lender in this cluster has failed. That may mean that the lender runs version
-    /// 0.1, which refuses slot links.
+    /// Whether the latest link to any lender in this cluster has failed.
     pub(super) fn has_failed_lender_link(&self) -> bool {
         let has_failed = |target: &ConnectTarget| target.grant.is_none() && target.last_error.is_some();
         self.targets.iter().any(|((side, _), target)| *side == LoanSide::Borrower && has_failed(target))

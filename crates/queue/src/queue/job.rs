@@ -43,7 +43,7 @@ const MAX_KEPT_PARAMS: usize = 4096;
 /// The sentinel for a job whose final attempt has no known duration.
 const UNKNOWN_DURATION: [u8; 5] = [u8::MAX; 5];
 
-/// The sixth line of [`JobEnd::worker`] if the job finished on another master. Earlier releases read five lines.
+/// The sixth line of [`JobEnd::worker`] if the job finished on another master.
 const ENDED_ELSEWHERE: &str = "elsewhere";
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

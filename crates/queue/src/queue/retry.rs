@@ -33,7 +33,7 @@ impl Job {
 }
 
 fn revision(first_attempt: u32, timeout: Duration, options: &JobOptions) -> Revision {
-    Revision { first_attempt, timeout, needs: options.needs.clone(), files: options.files.clone(), tree: options.tree }
+    Revision { first_attempt, timeout, needs: options.needs.clone(), files: options.files.clone() }
 }
 
 impl Queue {
@@ -97,7 +97,6 @@ impl Queue {
         let submit = self.as_submitted(job, revision.timeout);
         let mut options = job.options().cloned().unwrap_or_default();
         options.needs = revision.needs;
-        options.tree = revision.tree;
         options.lab_only = lab_only;
         // The job's `IDENTITY` is a fingerprint that includes the old inputs, so drop it if they change.
         options.identity.take_if(|_| options.files != revision.files);

@@ -18,7 +18,6 @@ use crate::{BindError, ShutdownHandle, os};
 pub struct Listener {
     /// Declared first, so that it is dropped before the socket.
     account_key: Option<AccountKey>,
-    #[doc(hidden)]
     pub socket: std::net::TcpListener,
     local: SocketAddr,
     shutdown_handle: ShutdownHandle,
@@ -35,7 +34,6 @@ impl Listener {
 
     /// Like [`Listener::bind`], for a node. Its account key exists before the first connection, which would otherwise
     /// count as another account's for as long as it lasts.
-    #[doc(hidden)]
     pub fn bind_for_node(address: SocketAddr) -> Result<Listener, BindError> {
         Listener::bind_with(address, create_key)
     }
@@ -61,7 +59,6 @@ impl Listener {
     }
 
     /// The handle that stops the node which will listen here.
-    #[doc(hidden)]
     pub fn shutdown_handle(&self) -> &ShutdownHandle {
         &self.shutdown_handle
     }

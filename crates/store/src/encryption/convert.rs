@@ -50,7 +50,6 @@ pub(super) fn small_files() -> impl Iterator<Item = &'static str> {
 impl StateDir {
     /// Opens the keyring, if the directory is encrypted, and completes an interrupted conversion. Call this before
     /// anything is read. If the state is to be discarded (`fresh`), a keyring that cannot be opened is not an error.
-    #[doc(hidden)]
     pub fn unlock(&mut self, key: Option<&SealKey>, fresh: bool) -> Result<(), SealError> {
         crate::backup::check_complete(self.path(), fresh)?;
         match Keyring::open(self.path(), IDENTITY, key) {
@@ -72,7 +71,6 @@ impl StateDir {
     /// Encrypts the data of the node `owner` if it is still plain or, if `unseal` is set, decrypts it. Without a key,
     /// nothing is converted. If the directory ends up encrypted, this also starts watching the key file, switches to
     /// any new key in it, and warns of any plaintext that remains.
-    #[doc(hidden)]
     pub fn use_key(&mut self, key: Option<&SealKey>, unseal: bool, owner: &ServerId) -> Result<(), SealError> {
         let path = self.path().to_owned();
         let stage = self.path().join(STAGE);

@@ -105,7 +105,6 @@ impl GroupStore {
     }
 
     /// Like [`GroupStore::open`], in a directory that may be encrypted.
-    #[doc(hidden)]
     pub fn open_in(dir: &DataDir, master: &ServerId) -> Result<(GroupStore, StoredGroup, Option<String>), StateError> {
         reserve::with_reserve(&dir.path, || {
             let disk = FileDisk::new(dir, GROUP)?;

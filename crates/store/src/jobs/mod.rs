@@ -133,7 +133,6 @@ impl JobStore {
     }
 
     /// Like [`JobStore::open`], in a directory that may be encrypted.
-    #[doc(hidden)]
     pub fn open_in(
         dir: &DataDir,
         durability: Durability,
@@ -188,7 +187,6 @@ impl JobStore {
     }
 
     /// Whether and when the state was restored from a copy, as detected at this start.
-    #[doc(hidden)]
     pub fn restore_history(&self) -> RestoreHistory {
         self.restore_history
     }

@@ -53,8 +53,8 @@ pub(super) fn encode(write: &JobWrite, to: &mut Vec<u8>) -> usize {
 }
 
 /// Appends a record that replaces the specification of a stored job, and returns its length in bytes. `now` is the wall
-/// clock time. The record is encoded like a specification that compaction has copied, because every release lets that
-/// kind of record replace the earlier one.
+/// clock time. The record is encoded like a specification that compaction has copied, because recovery lets that kind
+/// of record replace the earlier one.
 pub(super) fn encode_replacement(number: JobNumber, spec: &JobSpec, now: u64, to: &mut Vec<u8>) -> usize {
     with_length(to, |to| {
         to.push(COPIED_PUT);

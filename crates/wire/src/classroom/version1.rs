@@ -68,7 +68,6 @@ impl Line {
         &self.0
     }
 
-    #[doc(hidden)]
     pub fn read(&self) -> (Version1Peer, Result<Version1Message, Version1Error>) {
         match serde_json::from_str(&self.0) {
             Ok(line) => (Version1Peer::from_line(&line), read(&line)),

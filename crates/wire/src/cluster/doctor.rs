@@ -39,7 +39,6 @@ words! {
 }
 
 impl UdpState {
-    #[doc(hidden)]
     pub fn explanation(self) -> &'static str {
         match self {
             UdpState::On => "full-size UDP packets arrive and are answered",
@@ -70,7 +69,7 @@ declare! {
         pub secrets: Vec<Bits> = "SECRETS" as Sparse,
     }
 
-    /// A `DOCTOR` request for the disk's status. Older nodes ignore `DISK`, and send the normal `DOCTOR` answer.
+    /// A `DOCTOR` request for the disk's status.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct DiskQuery {
         /// `DISK`: true asks about the disk. False asks for the usual answer.

@@ -44,8 +44,7 @@ declare! {
         pub expires: u64 = "EXPIRES" as InRange<0, MAX_TIMESTAMP>,
     }
 
-    /// A `DOCTOR` request about credential expiry. Older nodes ignore these fields, and send the normal `DOCTOR`
-    /// answer.
+    /// A `DOCTOR` request about credential expiry.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct ExpiryQuery {
         /// `EXPIRY`: true requests the expiry times of the credentials. False requests the usual answer.

@@ -25,19 +25,15 @@ pub const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 pub const PIECE_BYTES: usize = 45 * 1024;
 
 /// The prefix of the key that holds a schedule. The lease name follows.
-#[doc(hidden)]
 pub const SCHEDULE_PREFIX: &str = "mutirao.schedule:";
 
 /// The prefix of the key that holds a schedule's latest run. The lease name follows.
-#[doc(hidden)]
 pub const RUN_PREFIX: &str = "mutirao.run:";
 
 /// The prefix of the key that holds the text set with the library's `Member::tag`. The node's id follows.
-#[doc(hidden)]
 pub const TAG_PREFIX: &str = "mutirao.tag:";
 
 /// Extracts the lease name from the key of a schedule or of its latest run.
-#[doc(hidden)]
 pub fn lease_name_of(key: &str) -> Option<&str> {
     key.strip_prefix(SCHEDULE_PREFIX).or_else(|| key.strip_prefix(RUN_PREFIX))
 }

@@ -5,7 +5,7 @@ use crate::declaration::declare::declare;
 use crate::{GroupId, ServerId};
 
 declare! {
-    /// A `MEMBERS` request with `EXERCISE`. Older nodes ignore the field, and return the member list.
+    /// A `MEMBERS` request with `EXERCISE`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct ExerciseQuery {
         /// `EXERCISE`: true asks whether the master ever had a secret or user data. False asks for the usual answer.

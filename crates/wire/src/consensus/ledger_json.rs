@@ -55,7 +55,6 @@ stored! {
 
 impl NewMember {
     /// Reads a member from the fields of an object.
-    #[doc(hidden)]
     pub fn from_object(object: &JsonReader<'_>) -> Result<NewMember, InvalidInput> {
         object.all()
     }
@@ -78,7 +77,6 @@ impl LedgerEntry {
     }
 
     /// Appends the fields to an object.
-    #[doc(hidden)]
     pub fn fields<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         let object = object.number("INDEX", self.index).number("TERM", self.term);
         match &self.what {
@@ -112,7 +110,6 @@ impl Command {
     /// Rounds the command's durations down to whole milliseconds, as serialisation does. This must happen before the
     /// command enters the log, because the leader applies its in-memory copy while followers apply the deserialised
     /// one.
-    #[doc(hidden)]
     pub fn rounded(mut self) -> Command {
         if let Command::Acquire { ttl: duration, .. } | Command::Lend(LentWorker { lease: duration, .. }) = &mut self {
             *duration = Duration::from_millis(duration.number());
@@ -150,7 +147,6 @@ impl VoterSets {
     }
 
     /// Appends the fields to an object.
-    #[doc(hidden)]
     pub fn fields<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         self.write(object)
     }

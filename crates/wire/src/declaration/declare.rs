@@ -486,8 +486,7 @@ impl<T: FieldValue + Default + PartialEq> Codec<T> for Sparse {
     }
 }
 
-/// A codec that always writes the field, but reads it as the default if it is absent, as it may be in messages from
-/// other versions.
+/// A codec that always writes the field, but reads it as the default if it is absent.
 pub(crate) struct OrDefault;
 
 impl<T: FieldValue + Default> Codec<T> for OrDefault {

@@ -174,7 +174,6 @@ macro_rules! tasks {
             }
 
             /// `TASK` of a request or an answer between native nodes. Empty for other messages.
-            #[doc(hidden)]
             pub fn task(&self) -> &'static str {
                 match self {
                     $( $( Body::$ask { .. } => $task, )* $( Body::$tell { .. } => $task, )* )+

@@ -80,7 +80,6 @@ pub struct Edge {
 }
 
 /// Selects the extra information to decode on a link to a peer that may be a third-party program.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerProbe {
     /// Heartbeat answers without the native presence fields get [`HeartbeatAnswer::details`].

@@ -57,7 +57,6 @@ impl DialectMemory {
     }
 
     /// Whether the operator has configured a dialect other than `native` for the peer.
-    #[doc(hidden)]
     pub fn is_configured_course(&self, address: &Address) -> bool {
         self.entries
             .get(address)
@@ -103,7 +102,6 @@ impl DialectMemory {
     /// While a node is down, a port forwarder in front of it accepts and closes connections just like a program that
     /// rejects the universal heartbeat. A worker that used the probed dialect would be mistaken for a classroom program
     /// once its master came back.
-    #[doc(hidden)]
     pub fn confirmed(&self, address: &Address) -> Option<Dialect> {
         let entry = self.entries.get(address)?;
         if matches!(entry.stage, DetectionStage::Trying(_)) { entry.configured } else { self.get(address) }
@@ -132,7 +130,6 @@ impl DialectMemory {
 
     /// Records a failure to connect, and restarts detection: the last heartbeat may have gone unanswered only because
     /// the peer was shutting down.
-    #[doc(hidden)]
     pub fn on_unreachable(&mut self, address: &Address) {
         if let Some(entry) =
             self.entries.get_mut(address).filter(|entry| matches!(entry.stage, DetectionStage::Trying(_)))

@@ -96,7 +96,6 @@ impl Session {
     /// bytes. `None` if it was detected earlier. A session refuses HTTP and TLS, so a caller that serves them must call
     /// this first.
     #[inline]
-    #[doc(hidden)]
     pub fn sniff(&self, input: &[u8]) -> Option<(SniffedProtocol, &[u8])> {
         self.edge.sniff(input)
     }
@@ -109,7 +108,6 @@ impl Session {
 
     /// A fast path for [`Session::poll`], for the common job lines. Consumes nothing from `input` if it returns `None`.
     #[inline(always)]
-    #[doc(hidden)]
     pub fn poll_job(&self, input: &mut &str) -> Option<Message> {
         self.edge.poll_job(input)
     }
@@ -197,7 +195,6 @@ impl Session {
 
     /// The error answers that the codec has sent since the last call, if any.
     #[inline]
-    #[doc(hidden)]
     pub fn take_errors(&mut self) -> Option<Box<ErrorCounts>> {
         self.edge.take_errors()
     }

@@ -6,21 +6,11 @@ use crate::declaration::declare::{FieldValue, codec, maybe};
 use crate::declaration::schema::{Schema, field};
 
 /// The maximum number of names in `AFTER`. To depend on more jobs, name their batch.
-#[doc(hidden)]
 pub const MAX_AFTER: usize = 32;
 
 /// The key prefix of the shared values (`mutirao.open:NAME` or `mutirao.open:NAME:RUN`) that mark a batch as
 /// incomplete.
-#[doc(hidden)]
 pub const OPEN_PREFIX: &str = "mutirao.open:";
-
-/// The prefix of the reason text of a job whose dependencies have not all finished.
-#[doc(hidden)]
-pub const WAITS_FOR_OTHERS: &str = "waits for other jobs: ";
-
-/// The prefix of the reason text of a job that is held until a user retries a failed dependency.
-#[doc(hidden)]
-pub const WAITS_FOR_RETRY: &str = "waits for a retry: ";
 
 /// The dependencies of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

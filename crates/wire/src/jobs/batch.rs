@@ -32,7 +32,6 @@ declare! {
         /// `EXPIRED_OK`: the number of expired jobs that were OK.
         pub expired_ok: u64 = "EXPIRED_OK" as Sparse,
         /// `SALVAGED`: jobs may have been lost in a damaged job log. They count as one job in `EXPIRED`.
-        #[doc(hidden)]
         pub is_salvaged: bool = "SALVAGED" as Sparse,
         /// `CUT`: the number of jobs that are OK, but whose printed output was truncated or whose files were not all
         /// delivered.
@@ -243,7 +242,6 @@ impl BatchChange {
 impl Gaps {
     /// Records the `OpenMark` or `Part` that a shared value holds. The caller must have checked with [`marked_batch`]
     /// that `key` belongs to this batch.
-    #[doc(hidden)]
     pub fn add_mark(&mut self, key: &str, value: &[u8]) {
         let json = str::from_utf8(value).unwrap_or_default();
         if key.starts_with(OPEN_PREFIX) {
@@ -255,21 +253,18 @@ impl Gaps {
     }
 
     /// Whether a running client may still add jobs.
-    #[doc(hidden)]
     pub fn is_growing(&self) -> bool {
         self.open.iter().any(|mark| !mark.is_stopped)
     }
 
     /// Whether results have expired, are lost, or stem from two versions of the dependencies. Only `--update` can fix
     /// that.
-    #[doc(hidden)]
     pub fn needs_update(&self) -> bool {
         self.expired > 0 || self.lost > 0 || self.is_mixed
     }
 
     /// One message for each reason why the batch is incomplete, with advice for the user. Truncated outputs (`cut`) are
     /// not reported.
-    #[doc(hidden)]
     pub fn describe(&self, batch: &str) -> Vec<String> {
         let or_close = format!("or mark the batch complete with `mutirao batch close {batch}`");
         let mut lines = Vec::new();
@@ -342,7 +337,6 @@ impl crate::BatchView {
 
 impl OpenMark {
     /// Encodes the mark as the content of its shared value.
-    #[doc(hidden)]
     pub fn to_value(&self) -> Vec<u8> {
         self.json_bytes()
     }
@@ -350,7 +344,6 @@ impl OpenMark {
 
 impl Part {
     /// Encodes the part as the content of its shared value.
-    #[doc(hidden)]
     pub fn to_value(&self) -> Vec<u8> {
         self.json_bytes()
     }

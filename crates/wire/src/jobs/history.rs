@@ -16,7 +16,6 @@ pub const HISTORY_PAGE: u32 = 1000;
 
 /// The `ABOUT` prefix for filtering by owner: `owner:NAME` finds that user's jobs, and `owner:NAME:ABOUT` narrows them
 /// further.
-#[doc(hidden)]
 pub const ABOUT_OWNER: &str = "owner:";
 
 words! {
@@ -119,11 +118,9 @@ declare! {
 
 impl HistoryQuery {
     /// The expected values of `STATE`, for error messages.
-    #[doc(hidden)]
     pub const STATES: &str = "the status of a job, such as NOK, or the kind of an event, such as PEER_TIMEOUT";
 
     /// Parses a `STATE` value case-insensitively, and returns its canonical spelling.
-    #[doc(hidden)]
     pub fn parse_state(text: &str) -> Option<&'static str> {
         STATES.iter().map(|(word, _)| *word).find(|word| word.eq_ignore_ascii_case(text))
     }
@@ -158,12 +155,10 @@ pub struct HistoryCursor(BTreeMap<u32, u64>);
 
 impl HistoryCursor {
     /// The exclusive upper bound on the `SEQ` of this master's remaining entries.
-    #[doc(hidden)]
     pub fn get(&self, master: &ServerId) -> Option<u64> {
         self.0.get(&crc32fast::hash(master.as_str().as_bytes())).copied()
     }
 
-    #[doc(hidden)]
     pub fn set(&mut self, master: &ServerId, seq: u64) {
         self.0.insert(crc32fast::hash(master.as_str().as_bytes()), seq);
     }

@@ -82,23 +82,17 @@ declare! {
         /// `FIRST_ATTEMPT`: the first attempt after the job's last `RETRY`, or 0 if there was none.
         pub first_attempt: u32 = "FIRST_ATTEMPT" as Sparse,
         /// `CUT_SHORT`: set if workers reached their time limits while running the job.
-        #[doc(hidden)]
         pub cut_short: Option<super::time_left::TimeLimitLosses> = "CUT_SHORT",
         /// `LIMIT_STATED`: the user set the time limit explicitly, although it equals the master's default.
-        #[doc(hidden)]
         pub is_limit_stated: bool = "LIMIT_STATED" as Sparse,
         /// `STARTED_WITH`: the original limits of an attempt whose limits were changed while it ran.
-        #[doc(hidden)]
         pub started_with: Option<Box<super::schedule::AttemptLimits>> = "STARTED_WITH",
         /// `SUBMITTED`: the original scheduling options, from which `IDENTITY` was computed. Set only if `RETRY` or
         /// `SET` has changed them.
-        #[doc(hidden)]
         pub submitted: Option<Box<super::schedule::SchedulingOptions>> = "SUBMITTED",
         /// `DISPLACED_FROM`: the batch from which an update removed the job. The job then has no `BATCH`.
-        #[doc(hidden)]
         pub displaced_from: Option<BatchName> = "DISPLACED_FROM" as NameField,
         /// `FETCHED`: a client has received the job's outputs.
-        #[doc(hidden)]
         pub is_fetched: bool = "FETCHED" as Sparse,
     }
 
@@ -143,13 +137,11 @@ impl JobOptions {
 impl StoredOptions {
     /// Packs these options into the key that is stored with a job. The result is the client's key (which has no control
     /// characters), a line break, and the options as JSON.
-    #[doc(hidden)]
     pub fn join(&self, key: Option<&str>) -> Box<str> {
         format!("{}\n{}", key.unwrap_or_default(), self.json_text()).into()
     }
 
     /// The inverse of [`StoredOptions::join`]. A key without options is returned unchanged.
-    #[doc(hidden)]
     pub fn split(stored: Option<&str>) -> (Option<&str>, Option<StoredOptions>) {
         let parts = stored.and_then(|text| text.rsplit_once('\n'));
         match parts.and_then(|(key, json)| Some((key, StoredOptions::read_json(json)?))) {

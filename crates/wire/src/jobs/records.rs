@@ -78,10 +78,8 @@ declare! {
         /// `PAST`: how long and why the job waited, and why an earlier attempt failed.
         pub past: Option<String> = "PAST" as MessageText<600>,
         /// The cause codes for the job's `REASON`, as the master sent them.
-        #[doc(hidden)]
         pub codes: CauseCodes = "" as Flat,
         /// The job's current file transfers.
-        #[doc(hidden)]
         pub traffic: crate::traffic::TransferProgress = "" as Flat,
     }
 
@@ -120,7 +118,6 @@ declare! {
         /// `HELD`: why jobs of the batch are waiting for their dependencies. Only in the answer for a single `NAME`.
         pub held: Option<String> = "HELD" as MessageText<600>,
         /// `CAUSE`: the code for `HELD`.
-        #[doc(hidden)]
         pub cause: Option<Cause> = "CAUSE",
         /// `COMPLETE`: this master has all jobs of the batch and their outputs, and all have finished.
         pub is_complete: Option<bool> = "COMPLETE",
@@ -129,21 +126,16 @@ declare! {
         /// `OWNERS`: at most 16 users who own the batch.
         pub owners: Vec<String> = "OWNERS" as Sparse,
         /// `CONTRIBUTORS`: at most 16 other users who have deliberately added jobs to the batch.
-        #[doc(hidden)]
         pub contributors: Vec<String> = "CONTRIBUTORS" as Sparse,
         /// `OWN`: whether the caller is among the owners. Only in a lab.
-        #[doc(hidden)]
         pub is_own: Option<bool> = "OWN",
         /// `NAMESAKES`: the full names of other users' batches with this name. Only in a lab, for a single `NAME`.
-        #[doc(hidden)]
         pub namesakes: Vec<BatchName> = "NAMESAKES" as Sparse,
         /// The batch's missing jobs and results.
         pub gaps: crate::batch::Gaps = "" as Flat,
         /// The batch's current file transfers.
-        #[doc(hidden)]
         pub traffic: crate::traffic::TransferProgress = "" as Flat,
         /// The pause or the limit that a user has set.
-        #[doc(hidden)]
         pub throttle: crate::batch_control::Throttle = "" as Flat,
     }
 
@@ -201,7 +193,6 @@ impl Share {
 
 impl JobRecord {
     /// Shortens the record until it fits into a line. Returns an upper estimate of its size in bytes.
-    #[doc(hidden)]
     pub fn shrink_to_limit(&mut self) -> usize {
         // Space reserved for names, ids and numbers. An escaped character takes up to six bytes.
         const RESERVE: usize = 3500;

@@ -76,7 +76,6 @@ declare! {
         /// was sent.
         pub seen: Option<ServiceName> = "AFTER_SEEN",
         /// `DISPLACED_FROM`: the batch from which an update removed the job.
-        #[doc(hidden)]
         pub displaced_from: Option<ServiceName> = "DISPLACED_FROM",
     }
 
@@ -128,7 +127,6 @@ sized!(JobCopy);
 impl JobCopy {
     /// Shrinks the entry to [`COPY_MAX_BYTES`]. Returns true if the job's status and result did not fit beside its
     /// `SPEC`, and must be sent separately.
-    #[doc(hidden)]
     pub fn shrink_to_limit(&mut self) -> bool {
         if self.size() <= COPY_MAX_BYTES {
             return false;

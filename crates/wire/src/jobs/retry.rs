@@ -32,8 +32,6 @@ declare! {
         pub options: RetryOptions = "" as Flat,
         /// `FILES`: the file set that replaces the job's current one.
         pub files: Option<ServiceName> = "FILES" as NameField,
-        /// `TREE` has no effect.
-        pub tree: bool = "TREE" as Sparse,
         /// `LAB_ONLY`: no neighbour gets the job from now on.
         pub lab_only: bool = "LAB_ONLY" as Sparse,
     }
@@ -50,8 +48,6 @@ declare! {
         pub needs: Needs = "SLOTS" | "MEMORY" | "NEEDS" | "GPU_MEMORY" as SubmittedNeeds,
         /// `FILES`: the job's file set.
         pub files: Option<ServiceName> = "FILES" as NameField,
-        /// `TREE` has no effect.
-        pub tree: bool = "TREE" as Sparse,
     }
 }
 
@@ -72,13 +68,8 @@ impl RetryOptions {
 impl RetryRequest {
     /// Returns the job's options with this request's changes applied.
     pub fn applied_to(&self, before: Option<&JobOptions>) -> JobOptions {
-        let RetryRequest {
-            job: _,
-            options: RetryOptions { cancelled: _, slots, memory, timeout: _ },
-            files,
-            tree,
-            lab_only,
-        } = self;
+        let RetryRequest { job: _, options: changes, files, lab_only } = self;
+        let RetryOptions { cancelled: _, slots, memory, timeout: _ } = changes;
         let mut options = before.cloned().unwrap_or_default();
         if let Some(slots) = *slots {
             options.needs = options.needs.with_slots(slots);
@@ -88,7 +79,6 @@ impl RetryRequest {
         }
         if files.is_some() {
             options.files.clone_from(files);
-            options.tree = *tree;
         }
         options.lab_only |= lab_only;
         options

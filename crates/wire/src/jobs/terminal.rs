@@ -25,8 +25,8 @@ pub const DIFFERENCES: &str = "DIFFERENCES";
 pub const VARIABLES_FILE: &str = "variables";
 
 /// The name prefix of internal variables that each hold a [`ProgramDirectory`] as JSON. The worker reads them, and
-/// hides them from the command. They are sent as inherited variables because even older masters store those only once
-/// for all jobs submitted together.
+/// hides them from the command. They are sent as inherited variables because a master stores those only once for
+/// all jobs submitted together.
 pub const PROGRAMS_PREFIX: &str = "MUTIRAO_PROGRAMS_";
 
 /// The maximum encoded size of [`InheritedVariables`]. Linux usually allows a process 2 MiB.

@@ -180,8 +180,7 @@ declare! {
         pub told: Option<u32> = "TOLD",
         /// `REASON` why the instance is not running, or why it last failed.
         pub reason: Option<String> = "REASON" as MessageText<200>,
-        /// `CAUSE`: the code for the last failure. Earlier releases omit it.
-        #[doc(hidden)]
+        /// `CAUSE`: the code for the last failure.
         pub cause: Option<Cause> = "CAUSE",
     }
 
@@ -406,7 +405,6 @@ impl Environment {
     }
 
     /// Fails if there is a variable that the worker would overwrite.
-    #[doc(hidden)]
     pub fn check_names(&self) -> Result<(), InvalidInput> {
         let own = ["SERVICE", "INDEX", "REVISION", "FENCE", "HOST", "FILES", "RUN"];
         let is_own = |name: &str| name.strip_prefix("MUTIRAO_").is_some_and(|rest| own.contains(&rest));
@@ -426,7 +424,6 @@ impl fmt::Debug for Environment {
 
 impl Spec {
     /// The resources that an instance takes on its worker, if any. Unlike a job, an instance may take zero slots.
-    #[doc(hidden)]
     pub fn instance_needs(&self) -> Option<Needs> {
         (self.slots > 0 || self.needs.is_large()).then(|| self.needs.clone().with_slots(self.slots))
     }
@@ -442,7 +439,6 @@ impl AppChange {
     }
 
     /// The app settings in this change, if it has any.
-    #[doc(hidden)]
     pub fn declaration(&self) -> Option<&Declaration> {
         match self {
             AppChange::Run(it) | AppChange::Update(it) | AppChange::Apply(it) => Some(it),
@@ -450,7 +446,6 @@ impl AppChange {
         }
     }
 
-    #[doc(hidden)]
     pub fn is_dry_run(&self) -> bool {
         self.declaration().is_some_and(|declaration| declaration.dry_run)
     }

@@ -79,7 +79,6 @@ pub struct Epoch {
 impl Epoch {
     /// The number of low bits of an epoch's counter in which a native master counts its move commands. The higher bits
     /// hold the master's boot number, which rises each time it starts.
-    #[doc(hidden)]
     pub const ORDER_BITS: u32 = 24;
 }
 
@@ -503,11 +502,9 @@ declare! {
 
 impl LoanView {
     /// The prefix of a slot loan's id. It is followed by a number that the listing master assigns.
-    #[doc(hidden)]
     pub const SLOT_LOAN_PREFIX: &str = "slots-";
 
     /// Whether only slots are lent. The worker then stays with the lender, and may be part of several loans at once.
-    #[doc(hidden)]
     pub fn is_slot_loan(&self) -> bool {
         self.epoch.is_none() && self.loan_id.as_str().starts_with(LoanView::SLOT_LOAN_PREFIX)
     }

@@ -188,7 +188,6 @@ declare! {
 
 impl Broadcast {
     /// Builds the call to send to each node.
-    #[doc(hidden)]
     pub fn call(&self) -> Call {
         let Broadcast { service, method, params, timeout, .. } = self.clone();
         Call { service, method, params, timeout, hops: 0, ignored: None }

@@ -271,7 +271,6 @@ declare! {
             /// reason.
             refusal: Option<String> = "REFUSAL" as MessageText<REASON_BYTES>,
             /// `REFUSALS`: the clauses of `REFUSAL` in structured form. Sent only if the offer lists no `WORKERS`.
-            /// Earlier releases omit it.
             refusals: Vec<SlotRefusal> = "REFUSALS" as Sparse,
         } = "OFFER",
         /// The lender reports an attempt that it still holds from an earlier connection. All `HOLD` messages precede
@@ -441,7 +440,7 @@ declare! {
         pub attempt: Attempt = "" as Flat,
         /// `ENDING`: how the attempt ended.
         pub ending: GuestOutcome = "ENDING",
-        /// `CAUSE`: the code for `DETAIL`. Earlier releases leave it out.
+        /// `CAUSE`: the code for `DETAIL`.
         pub cause: Option<Cause> = "CAUSE",
         /// `DETAIL`: one sentence on why the attempt did not succeed.
         pub detail: Option<String> = "DETAIL" as MessageText<REASON_BYTES>,

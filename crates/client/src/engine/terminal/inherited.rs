@@ -31,8 +31,8 @@ const BOOKKEEPING: &str = "CONDA_SHLVL CONDA_PREFIX_* CONDA_PROMPT_MODIFIER VIRT
 /// environment.
 const ACTIVE_ENV_VARIABLES: &str = "CONDA_* VIRTUAL_ENV PYTHONHOME";
 
-/// The maximum number of programs in one `ProgramDirectory`; longer lists are split. Older workers pass each list to
-/// the command as an environment variable, which Linux limits to 128 KiB.
+/// The maximum number of programs in one `ProgramDirectory`; longer lists are split. Each list is sent as an inherited
+/// variable, and so stays below the 128 KiB that Linux allows a variable.
 const MAX_PROGRAMS_PER_VARIABLE: usize = 400;
 
 /// The environment variables that the jobs of one run inherit.

@@ -99,7 +99,7 @@ fn a_gated_assignment_is_not_sent_to_a_worker_that_was_drained_meanwhile() {
 }
 
 #[test]
-fn a_gated_assignment_is_not_sent_to_a_worker_that_was_downgraded() {
+fn a_gated_assignment_is_not_sent_to_a_worker_whose_resources_have_changed() {
     let mut harness = working(&[]);
     let key = harness.farm.key_of(&id("N")).unwrap();
     harness.farm.workers.get_mut(&key).unwrap().native_mut().unwrap().resources = Some(Box::default());

@@ -374,7 +374,7 @@ impl SlotLoans {
             } else if let Some((_, (cause, remark), instead)) = borrower.unmet.iter().find(|(unmet, ..)| unmet == needs)
             {
                 has.clone_from(instead);
-                (if needs.is_large() { *cause } else { Cause::TooOld }, refusals::needs_unmet(needs) + remark)
+                (if needs.is_large() { *cause } else { Cause::Unsupported }, refusals::needs_unmet(needs) + remark)
             } else if self.lending.lacks_cores && borrower.needs_free_cores(want) {
                 (Cause::Busy, "has no free core, because its own programs are busy".to_owned())
             } else {

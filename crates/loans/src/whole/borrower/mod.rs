@@ -43,8 +43,8 @@ use crate::whole::WholeLoan;
 /// Maximum number of timed-out lenders that are tracked.
 const MAX_TIMED_OUT: usize = 1024;
 
-/// Maximum number of peers recorded as using protocol 2025/2.
-const MAX_LEGACY_PEERS: usize = 1024;
+/// Maximum number of third-party masters whose protocol or request format is recorded.
+const MAX_THIRD_PARTY_PEERS: usize = 1024;
 
 /// How long after a request a promised worker is still recognised as borrowed. Some workers only get their move command
 /// when they next ask for work, long after this master has stopped waiting for them.
@@ -79,7 +79,7 @@ pub(super) struct WorkerBorrower {
     /// The counter from which display ids are generated for loans without an id.
     last_loan_number: u64,
     /// The masters whose last offer used protocol 2025/2, and which therefore expect a `COMMAND_RELEASE`.
-    legacy_peers: BTreeSet<ServerId>,
+    peers_of_2025: BTreeSet<ServerId>,
     /// The request format to use for each third-party master.
     request_forms: BTreeMap<ServerId, RequestForm>,
     /// The lenders whose status is TIMEOUT. No worker is sent back to them.
@@ -189,7 +189,7 @@ impl WorkerBorrower {
             }
         }
         assert!(self.releases.values().all(|pending| !pending.workers.is_empty()));
-        assert!(self.timed_out.len() <= MAX_TIMED_OUT && self.legacy_peers.len() <= MAX_LEGACY_PEERS);
+        assert!(self.timed_out.len() <= MAX_TIMED_OUT && self.peers_of_2025.len() <= MAX_THIRD_PARTY_PEERS);
         for (token, renewing) in &self.renewing {
             let waits = |(_, worker): &(LoanId, ServerId)| {
                 self.workers.get(worker).is_some_and(|borrowed| borrowed.renewing == Some(*token))

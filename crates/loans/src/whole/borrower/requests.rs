@@ -25,7 +25,7 @@ use mutirao_wire::{
 
 use super::demand::OfferedServices;
 use super::workers::{BorrowStage, IncomingLoan};
-use super::{MAX_LEGACY_PEERS, WorkerBorrower};
+use super::{MAX_THIRD_PARTY_PEERS, WorkerBorrower};
 use crate::whole::context::{format_seconds, format_workers};
 use crate::whole::deadlines::remove_where;
 use crate::whole::{
@@ -212,7 +212,8 @@ impl WorkerBorrower {
 
     /// The request format for a third-party master. `None` if the peer is native, or the table is full.
     fn form_of(&mut self, target: &LoanPeer) -> Option<&mut RequestForm> {
-        let has_capacity = self.request_forms.len() < MAX_LEGACY_PEERS || self.request_forms.contains_key(&target.peer);
+        let has_capacity =
+            self.request_forms.len() < MAX_THIRD_PARTY_PEERS || self.request_forms.contains_key(&target.peer);
         (has_capacity && !target.native).then(|| self.request_forms.entry(target.peer.clone()).or_default())
     }
 
@@ -365,9 +366,9 @@ impl WorkerLoans {
                 self.ctx.trace_received("response_accepted", Some(&in_flight.request_id), peer.as_str());
                 // A peer that answers in protocol 2025/2 requires a `COMMAND_RELEASE` before its workers are returned.
                 let mut in_flight = in_flight;
-                let is_legacy = dialect == Some(LoanForm::Older);
-                in_flight.target.expects_release |= is_legacy;
-                self.set_legacy_peer(&peer, is_legacy);
+                let speaks_2025 = dialect == Some(LoanForm::Older);
+                in_flight.target.expects_release |= speaks_2025;
+                self.set_speaks_2025(&peer, speaks_2025);
                 let promised = self.record_promises(&in_flight, offered, named, now);
                 if promised == 0 {
                     self.on_refused(&in_flight.target, &format!("{name} accepted the request, but offered no workers"));
@@ -389,11 +390,11 @@ impl WorkerLoans {
 
     /// Records whether a peer uses protocol 2025/2. Such a peer expects a `COMMAND_RELEASE` before its workers are
     /// returned, and its workers may arrive late or with other ids than it promised.
-    pub fn set_legacy_peer(&mut self, peer: &ServerId, is_legacy: bool) {
-        if !is_legacy {
-            self.borrower.legacy_peers.remove(peer);
-        } else if self.borrower.legacy_peers.len() < MAX_LEGACY_PEERS {
-            self.borrower.legacy_peers.insert(peer.clone());
+    pub fn set_speaks_2025(&mut self, peer: &ServerId, speaks_2025: bool) {
+        if !speaks_2025 {
+            self.borrower.peers_of_2025.remove(peer);
+        } else if self.borrower.peers_of_2025.len() < MAX_THIRD_PARTY_PEERS {
+            self.borrower.peers_of_2025.insert(peer.clone());
         }
     }
 

@@ -175,7 +175,7 @@ impl WorkerLoans {
         let claimed = arrival.owner.clone().or_else(|| arrival.home.as_ref().map(id_from_address));
         let third_party = || LoanParty { peer: claimed.unwrap_or_else(|| worker.clone()), address: None };
         let owner = arrival.lender.clone().unwrap_or_else(third_party);
-        let needs_release_command = self.borrower.legacy_peers.contains(&owner.peer);
+        let needs_release_command = self.borrower.peers_of_2025.contains(&owner.peer);
         let name = quote(owner.peer.as_str(), MAX_NAME_BYTES);
         let display_id = loan_id.clone().or(display_id).unwrap_or_else(|| {
             self.borrower.last_loan_number += 1;

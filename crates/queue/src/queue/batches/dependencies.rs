@@ -23,7 +23,7 @@ use mutirao_state_machine::JobNumber;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::{
     After, BatchName, ErrorAnswer, ErrorCode, JobId, JobOptions, JobStatus, JobTask, MAX_JSON_BYTES, ServiceName,
-    Submit, WAITS_FOR_OTHERS, WAITS_FOR_RETRY,
+    Submit,
 };
 
 use super::output_digests::OutputDigests;
@@ -293,14 +293,14 @@ impl<'q> BatchReader<'q> {
             if let Some(cause) =
                 missing.or_else(|| if after.any.contains(name) { None } else { self.describe_failed_dependency(name) })
             {
-                return Some((Cause::AwaitsRetry, format!("{WAITS_FOR_RETRY}{cause}")));
+                return Some((Cause::AwaitsRetry, format!("waits for a retry: {cause}")));
             }
         }
         let key = gate_key(after);
         let mut progresses = key.iter().map(|it| (it, self.dependency_progress(std::slice::from_ref(it))));
         let Some(((name, may_fail), progress)) = progresses.find(|(_, progress)| !progress.is_done()) else {
             let state = "some --after jobs are missing on this master; cancel this job if they are lost";
-            return Some((Cause::AwaitsOthers, format!("{WAITS_FOR_OTHERS}{state}")));
+            return Some((Cause::AwaitsOthers, format!("waits for other jobs: {state}")));
         };
         let text = display_name(name, job.owner());
         let state = if let Some(batch) = self.records.all.get(name).filter(|batch| batch.has_missing_jobs()) {
@@ -316,7 +316,7 @@ impl<'q> BatchReader<'q> {
             let state = if *may_fail { "have ended" } else { "have successfully ended" };
             format!("{} of the {} jobs of batch `{text}` {state}", progress.ok, progress.jobs)
         };
-        Some((Cause::AwaitsOthers, format!("{WAITS_FOR_OTHERS}{state}")))
+        Some((Cause::AwaitsOthers, format!("waits for other jobs: {state}")))
     }
 
     /// Describes a failed job of the dependency `name`, with the command that retries it.

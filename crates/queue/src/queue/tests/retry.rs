@@ -13,7 +13,6 @@ impl QueueHarness {
             job: JobRef::Id(self.queue.id(number)),
             options,
             files: files.map(name),
-            tree: false,
             lab_only: files.is_some(),
         };
         self.queue.retry(number, &retry, self.now).map(|()| self.collect())

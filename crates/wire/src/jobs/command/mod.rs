@@ -10,7 +10,7 @@
 //!   check          validation on the worker, and its error messages
 //!   summary        the members that a master reads, and those that it adds to an assignment
 //!   implied_needs  what the members require of a worker
-//!   legacy         values embedded in other members, and encodings that stored digests depend on
+//!   encodings      values embedded in other members, and encodings that stored digests depend on
 //! ```
 //!
 //! Parsing never fails. A member of the wrong type leaves its field empty, and [`CommandSpec::check`] reports it.
@@ -21,11 +21,11 @@
 //!
 //! Whether a command is sandboxed is not part of its spec. The worker decides that, and sets [`SANDBOXED_VARIABLE`].
 //!
-//! The Python package writes the `PARAMS` of its calls itself, and `legacy` reads their time limit.
+//! The Python package writes the `PARAMS` of its calls itself, and `encodings` reads their time limit.
 
 mod check;
+mod encodings;
 mod implied_needs;
-mod legacy;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -209,10 +209,10 @@ impl From<Value> for CommandSpec {
             wants_origin: read(&source["wants_origin"]),
             threads: read(&source["threads"]),
             locale: source["locale"].as_object().map(|members| members.iter().filter_map(text_of).collect()),
-            time_limit: source["env"][legacy::TIME_LIMIT_VARIABLE].as_str().and_then(legacy::time_limit),
+            time_limit: source["env"][encodings::TIME_LIMIT_VARIABLE].as_str().and_then(encodings::time_limit),
             caller_dir: resident
                 .as_ref()
-                .and_then(|it| it.caller_dir.clone().or_else(|| legacy::caller_dir(&it.request))),
+                .and_then(|it| it.caller_dir.clone().or_else(|| encodings::caller_dir(&it.request))),
             resident,
             source,
         }

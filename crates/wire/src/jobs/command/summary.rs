@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::value::RawValue;
 
-use super::legacy;
+use super::encodings;
 use crate::terminal::TerminalSnapshot;
 use crate::{Json, MAX_JSON_BYTES};
 
@@ -31,8 +31,8 @@ impl CommandSummary<'_> {
         let members = members_of(params.as_str());
         let time_limit = || {
             let variables = members_of(members.get("env")?.get());
-            let seconds: String = serde_json::from_str(variables.get(legacy::TIME_LIMIT_VARIABLE)?.get()).ok()?;
-            legacy::time_limit(&seconds)
+            let seconds: String = serde_json::from_str(variables.get(encodings::TIME_LIMIT_VARIABLE)?.get()).ok()?;
+            encodings::time_limit(&seconds)
         };
         let terminal = members.get("terminal").map(|terminal| members_of(terminal.get())).unwrap_or_default();
         let needed =

@@ -99,7 +99,7 @@ fn the_time_limit_and_the_directory_of_a_python_call_are_fields() {
     }
     let stated = CommandSpec::from(json!({"resident": {"key": "k", "request": "", "caller_dir": "/a"}}));
     assert_eq!(stated.caller_dir.as_deref(), Some("/a"));
-    assert_eq!(["", "é", "not a pickle, and not Base64"].map(legacy::caller_dir), [None, None, None]);
+    assert_eq!(["", "é", "not a pickle, and not Base64"].map(encodings::caller_dir), [None, None, None]);
 }
 
 #[test]

@@ -1,10 +1,9 @@
-//! Encodings in a command's `PARAMS` that must not change, because a lab may run several releases at once and stored
-//! digests must remain valid.
+//! Values that are embedded in a command's `PARAMS`, and the encodings that stored digests depend on.
 //!
 //! A *member* is a key of a command's `PARAMS`, or of an object inside it, with its value.
 //!
-//! The Python package embeds a call's time limit in another member and, up to release 0.4.0, its directory too. This
-//! module extracts them; all other code reads the fields of [`CommandSpec`].
+//! The Python package embeds a call's time limit in another member, and a stored call may have its directory only in
+//! its request. This module extracts them; all other code reads the fields of [`CommandSpec`].
 
 use std::time::Duration;
 
@@ -27,8 +26,8 @@ pub(super) fn time_limit(seconds: &str) -> Option<Duration> {
     Duration::try_from_secs_f64(seconds.parse().ok()?).ok()
 }
 
-/// Extracts the working directory for callers up to release 0.4.0, which send no `caller_dir`. Their request is a
-/// Base64 pickle whose first value is the directory.
+/// Extracts the working directory of a call stored by a release up to 0.4.0, which has no `caller_dir`. Its request is
+/// a Base64 pickle whose first value is the directory.
 pub(super) fn caller_dir(request: &str) -> Option<String> {
     let first_bytes = |count: usize| {
         let end = request.len().min(count.div_ceil(3) * 4);
