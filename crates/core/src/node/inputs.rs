@@ -1,5 +1,4 @@
-//! Implements the node's less common inputs and outputs: gossip datagrams, app processes, files, and persisted state
-//! other than jobs. `Input` and `Output` add these to the library's `Input` and `Output`.
+//! Handles the less common inputs: gossip datagrams, app processes, files, and persisted state other than jobs.
 
 use std::time::Duration;
 
