@@ -98,7 +98,7 @@ class Machine:
 
     def members(self) -> dict[str, Row]:
         rows = self.listed("member ls", "MEMBERS")
-        return {row["NAME"]: row for row in rows if row["STATUS"] in ("ALIVE", "IDLE", "BUSY")}
+        return {row["NAME"]: row for row in rows if row["STATUS"] in ("ALIVE", "IDLE", "BUSY", "DRAINING")}
 
     def running(self, release: str) -> list[str]:
         """Which of `master`, `up` (the supervisor) and `worker` run the program of this release, in this order."""

@@ -27,7 +27,7 @@ use mutirao_supervisor::machine::sandbox;
 use mutirao_supervisor::presence;
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery, DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::Bits;
-use mutirao_wire::{Address, Body, NodeEntry, NodesAnswer, NodesQuery, Role, Status, decode, quote};
+use mutirao_wire::{Address, Body, HelloAnswer, NodeEntry, NodesAnswer, NodesQuery, Role, Status, decode, quote};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
@@ -125,6 +125,13 @@ impl Doctor {
         self.report_all(at, "results", findings::retention(&disk));
     }
 
+    /// Checks a node's protocol number. It is asked directly, because a master forwards nothing to another number.
+    fn check_protocol(&self, at: &Address) {
+        let answer = ask::ask(&mut self.connect_without_token(at), Body::Hello, Duration::ZERO);
+        let Ok((_, hello)) = answer.and_then(|answer| answer.read::<HelloAnswer>(at)) else { return };
+        self.report_all(at, "protocol", findings::node_protocol(&hello));
+    }
+
     /// Sends a query with the user's token to the target, which forwards it to `peer` if one is given. Returns the
     /// response.
     fn query(&self, peer: Option<&NodeEntry>, question: &str) -> Option<String> {
@@ -142,9 +149,6 @@ impl Doctor {
         self.check_expiry(at, peer);
         if let Some(Body::FailingAnswer(answer)) = ask("stats?failing=true") {
             self.report_all(at, "workers", answer.workers.into_iter().map(|it| findings::failing_worker(it.reason)));
-        }
-        if let Some(Body::HelloAnswer(hello)) = ask("hello") {
-            self.report_all(at, "protocol", findings::node_protocol(&hello));
         }
         self.check_workers(at, peer);
         if let Some(Body::GuestsAnswer(answer)) = ask("loans?guests=true") {
@@ -250,6 +254,7 @@ impl Doctor {
             let workers = workers_by_own_path(&doctor.connect_with_token()).unwrap_or_default();
             doctor.report_all(&doctor.target, "project", findings::own_paths(&workers));
         });
+        self.spawn(|doctor| doctor.check_protocol(&doctor.target));
         self.check_disk(at);
         self.check_network(&node, has_remote_peers);
     }
@@ -281,6 +286,10 @@ impl Doctor {
         self.report(at, "secret", secrets);
         let uncertainty = peer.clock_uncertainty + node.clock_uncertainty;
         self.report(at, "clock", findings::clock(peer.clock_offset - node.clock_offset, uncertainty, &node.at));
+        self.spawn({
+            let at = at.clone();
+            move |doctor| doctor.check_protocol(&at)
+        });
         self.check_disk(at);
         self.check_network(&peer, false);
     }
