@@ -6,7 +6,8 @@
 //!
 //! | greeting | what the receiver does with another number |
 //! |---|---|
-//! | a client's `HELLO`, a member's `HELLO` with `CHALLENGE`, `COPY`, `SLOTS` `HELLO` | answers `OTHER_PROTOCOL` |
+//! | a client's `HELLO`, a member's `HELLO` with `CHALLENGE`, `SLOTS` `HELLO` | answers `OTHER_PROTOCOL` |
+//! | `COPY` | answers with `REFUSED`, which still shows that it is alive |
 //! | the answer to `HELLO` | a client sends no request; a master keeps the peer only in its registry |
 //! | `WORKER` `ALIVE`, and the welcome that answers it | the worker delivers what it holds, and gets nothing new |
 

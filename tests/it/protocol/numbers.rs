@@ -1,9 +1,10 @@
 //! Tests what real programs do when they meet one with another protocol number.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::doctor::finds;
 use crate::support::fake_peer::ClosePolicy;
+use crate::support::farm::TestMaster;
 use crate::support::ports::free_port;
 use crate::support::site::SecuredDir;
 use crate::support::{FakePeer, LineClient, NodeProcess};
@@ -11,10 +12,8 @@ use crate::support::{FakePeer, LineClient, NodeProcess};
 /// Greetings that release 0.7.0 has sent. They have no number.
 const OLD_WORKER: &str = r#"{"WORKER":"ALIVE","WORKER_UUID":"w","NAME":"old","SLOTS":2,"WAIT":true,"HAS":{"MEMORY":25272467456,"TERMS":true,"CHECKPOINTS":true,"RAISE":true,"SERIES":true},"SERVICES":[{"NAME":"primes","METHODS":["count"],"IDEMPOTENT":["count"]},{"NAME":"sleep","METHODS":["run"],"IDEMPOTENT":["run"]}],"worker":"alive","worker_uuid":"w"}"#;
 const OLD_MASTER: &str = r#"{"TASK":"HELLO","RESPONSE":"OK","SERVER_ID":"a","NAME":"old","ADDRESS":"127.0.0.1:1","ROLE":"master","GROUP":"default","VERSION":"0.7.0","DIALECTS":["native","seed","2025-2","2026-1","2026-2"],"NEWER_JOBS":true,"LINE_BYTES":65536,"SECRET":false,"UPTIME_MS":1,"HEARTBEATS":0,"INTERVAL_MS":2000,"TIMEOUT_MS":6000}"#;
-const OLD_REQUESTS: [&str; 2] = [
-    r#"{"TASK":"SLOTS","ACTION":"HELLO","SERVER_ID":"a","NAME":"old","PORT":1,"TIMEOUT_MS":6000,"SIDE":"BORROWER","PROGRESS":true,"STARVED":true,"RAISE":true,"NEEDS":true,"SERIES":true}"#,
-    r#"{"TASK":"COPY","SERVER_ID":"a","ADDRESS":"127.0.0.1:1","TO":"b","SESSION":1,"SEQ":1,"REVISIONS":true,"JOBS":[]}"#,
-];
+const OLD_BORROWER: &str = r#"{"TASK":"SLOTS","ACTION":"HELLO","SERVER_ID":"a","NAME":"old","PORT":1,"TIMEOUT_MS":6000,"SIDE":"BORROWER","PROGRESS":true,"STARVED":true,"RAISE":true,"NEEDS":true,"SERIES":true}"#;
+const OLD_COPY: &str = r#"{"TASK":"COPY","SERVER_ID":"a","ADDRESS":"127.0.0.1:1","TO":"b","SESSION":1,"SEQ":1,"REVISIONS":true,"JOBS":[]}"#;
 
 #[test]
 fn an_old_worker_gets_no_job_and_the_wait_reason_and_the_doctor_say_so() {
@@ -29,12 +28,16 @@ fn an_old_worker_gets_no_job_and_the_wait_reason_and_the_doctor_say_so() {
 
 #[test]
 fn an_old_master_is_told_to_upgrade_when_it_wants_slots_or_replicas() {
-    let master = NodeProcess::start(&[]);
-    for request in OLD_REQUESTS {
-        let answer = master.ask(request);
-        assert_eq!(answer["ERROR"], "OTHER_PROTOCOL", "{answer}");
-        assert!(answer["DETAIL"].as_str().unwrap().ends_with("upgrade this master"), "{answer}");
-    }
+    let master = TestMaster::start(&[]);
+    let answer = LineClient::connect(master.node.port).unwrap().ask(OLD_BORROWER);
+    assert_eq!(answer["ERROR"], "OTHER_PROTOCOL", "{answer}");
+    assert!(answer["DETAIL"].as_str().unwrap().ends_with("upgrade this master"), "{answer}");
+
+    let mut copy: Value = serde_json::from_str(OLD_COPY).unwrap();
+    copy["TO"] = master.ask(&json!({"TASK": "HELLO"}))["SERVER_ID"].take();
+    let answer = master.ask(&copy);
+    assert_eq!(answer["RESPONSE"], "OK", "the sender must not conclude that this master is gone: {answer}");
+    assert!(answer["REFUSED"].as_str().unwrap().ends_with("upgrade this master"), "{answer}");
 }
 
 #[test]

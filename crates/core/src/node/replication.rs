@@ -64,9 +64,6 @@ impl ReplicationHandler<'_> {
     }
 
     pub(super) fn on_copy_request(&mut self, reply: Reply, mut request: CopyRequest, now: Time) {
-        if request.protocol.is_other() {
-            return self.outbox.reply_error(&reply, request.protocol.refusal("COPY", "this master"));
-        }
         if !self.queue.is_durable() {
             let error = ErrorAnswer::new("COPY", ErrorCode::WrongState, "it keeps its jobs in memory only");
             return self.outbox.reply_error(&reply, error);

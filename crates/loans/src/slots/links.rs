@@ -251,11 +251,15 @@ impl SlotLinks {
         key.is_some_and(|key| self.targets.get(&key).is_none_or(|target| target.grant.is_none()))
     }
 
-    fn is_in_circle(&self, link: LinkId) -> bool {
+    /// The permissions of the neighbour on this link, whichever side has opened it.
+    pub(super) fn grant_on(&self, link: LinkId) -> Option<&NeighbourGrant> {
         let target =
             self.table.get(&link).and_then(|entry| self.targets.get(&(entry.side, entry.outbound_address.clone()?)));
-        let grant = target.and_then(|target| target.grant.as_ref()).or(self.grants.get(&link));
-        grant.is_some_and(|grant| grant.circle.is_some())
+        target.and_then(|target| target.grant.as_ref()).or(self.grants.get(&link))
+    }
+
+    fn is_in_circle(&self, link: LinkId) -> bool {
+        self.grant_on(link).is_some_and(|grant| grant.circle.is_some())
     }
 
     pub(super) fn on_opened(&mut self, link: LinkId, now: Time) {

@@ -223,6 +223,10 @@ impl SlotLoans {
             self.links.out.log_limited(LogLevel::Warn, "neighbours", format!("neighbour {name} is refused: {reason}"));
             self.links.out.notice(SlotNotice::InboundNeighbour { id, name, gone: Some(reason.clone()) });
         }
+        // A neighbour's upgrade may be far off. Its guests cannot deliver, and would delay their workers' upgrade.
+        if let Some(name) = self.links.grant_on(link).map(|grant| grant.name.clone()) {
+            self.revoke_neighbour(&name, now);
+        }
         // As after an error from the partner, wait long before connecting again.
         self.on_error(link, reason, now);
     }

@@ -250,7 +250,7 @@ impl Replicator {
     /// Handles a `COPY` request. The address in it must be reachable from this master.
     pub fn on_request(&mut self, reply: Reply, request: CopyRequest, queue: &mut Queue, now: Time) {
         self.now = now;
-        let CopyRequest { master, address, to, session, seq, forget, jobs, .. } = request;
+        let CopyRequest { master, address, protocol, to, session, seq, forget, jobs, .. } = request;
         let known = self.partners.get(&master);
         if to != self.own_id || master == self.own_id {
             return self.answer(reply, &master, Err("the request to copy jobs reached the wrong master"));
@@ -262,6 +262,11 @@ impl Replicator {
         self.partner(&master, &address).address = address.clone();
         self.mark_alive(&master, session);
         self.partner(&master, &address).remote_seq = seq;
+        // This is an answer rather than an error, so that each master knows that the other is alive, and neither takes
+        // over the other's jobs.
+        if protocol.is_other() {
+            return self.answer(reply, &master, Err(&protocol.refusal("COPY", "this master").detail));
+        }
         if let Some(IncomingRequest { reply, .. }) = self.incoming.remove(&master) {
             self.out.push(Effect::Unanswered { reply });
         }
