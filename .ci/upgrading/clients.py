@@ -54,6 +54,7 @@ class Clients:
             if self.jobs(batch):
                 break
             self.refused.append(batch)
+            batch = batch._replace(client=machine.release)  # The upgrade may have replaced the program.
         if batch.size == 1 and code == 0:
             (place / "saved/1/files/stdout").unlink(missing_ok=True)  # long printed output is also saved as a file
             shutil.copy(place / "client.out", place / "saved/1/stdout")
