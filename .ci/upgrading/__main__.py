@@ -15,8 +15,8 @@ that their machine has, and old ones that started before the upgrade wait until 
 - Nodes keep their ids, none crashes, and in the end all run the new program.
 - promises.py checks undo, stored Python calls and usage totals.
 
-A job may start twice, and a command may be refused while the masters restart if none of its jobs is accepted; both are counted.
-The exit code is 1 if anything is lost or a wait runs out.
+A job may start twice, and a command may be refused while the masters restart if none of its jobs is accepted; both are
+counted. The exit code is 1 if anything is lost or a wait runs out.
 """
 
 import itertools
