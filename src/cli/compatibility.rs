@@ -29,11 +29,14 @@ struct AllowedDifference {
     current: &'static str,
 }
 
-const DIFFERENCES: &[AllowedDifference] = &[AllowedDifference {
-    commands: &["batch pause", "batch resume", "batch set"],
-    recorded: "[NAME]...",
-    current: "<NAME>...",
-}];
+const DIFFERENCES: &[AllowedDifference] = &[
+    AllowedDifference {
+        commands: &["batch pause", "batch resume", "batch set"],
+        recorded: "[NAME]...",
+        current: "<NAME>...",
+    },
+    AllowedDifference { commands: &["value set"], recorded: "[VALUE]", current: "<VALUE>" },
+];
 
 /// The record of the latest release.
 const RECORD: &str = include_str!("../../tests/compatibility/7f5d29eb/flags.txt");

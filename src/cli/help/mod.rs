@@ -326,7 +326,7 @@ mod tests {
 
     #[test]
     fn subcommands_have_pages_and_unknown_ones_are_named() {
-        assert!(text(Some("send"), ProgramName::Mutirao).contains("mutirao\\-tool\\-send"));
+        assert!(text(Some("status"), ProgramName::Mutirao).contains("mutirao\\-status"));
         let error = man_page(&["fly".to_owned()], crate::cli::command(ProgramName::Node)).unwrap_err();
         assert!(error.contains("`fly`") && error.contains("status"), "{error}");
     }

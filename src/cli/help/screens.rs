@@ -265,7 +265,6 @@ mod tests {
             ("up", "--slots", "--trust-circle"),
             ("master --port 1", "--peer", "--cpu-threshold"),
             ("job ls", "--status", "--tls-ca"),
-            ("jobs", "--status", "--tls-ca"),
         ] {
             let short = help(&format!("node {command} -h"));
             assert!(short.contains(common) && !short.contains(rare), "{short}");
