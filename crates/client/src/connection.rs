@@ -165,6 +165,8 @@ pub struct Connection {
     reports_waits: bool,
     /// Whether the peer may have another protocol number.
     accepts_any_protocol: bool,
+    /// Whether even a single master without a secret is greeted, which shows its protocol number.
+    always_greets: bool,
     pub(super) credentials: Credentials,
     masters: KnownMasters,
     /// Whether the next connection attempt may fail over to another known master if `address` is unreachable.
@@ -203,6 +205,7 @@ impl Connection {
             resets_on_close: false,
             reports_waits: false,
             accepts_any_protocol: false,
+            always_greets: false,
             credentials: Credentials::default(),
             link: None,
         }
@@ -230,6 +233,11 @@ impl Connection {
         Connection { accepts_any_protocol: true, ..self }
     }
 
+    /// Checks the protocol number before the first request, without discovering the other masters.
+    pub(crate) fn with_greeting(self) -> Connection {
+        Connection { always_greets: true, ..self }
+    }
+
     /// Shares this list of known masters, any of which the connection may then use.
     pub fn with_masters(self, masters: &KnownMasters) -> Connection {
         Connection { masters: masters.clone(), ..self }
@@ -240,6 +248,7 @@ impl Connection {
     pub fn duplicate(&self) -> Connection {
         let mut new = Connection::new(self.address.clone(), self.timeout);
         new.accepts_any_protocol = self.accepts_any_protocol;
+        new.always_greets = self.always_greets;
         new.with_credentials(self.credentials.clone()).with_masters(&self.masters)
     }
 

@@ -127,7 +127,8 @@ impl Connection {
         }
         // With several masters, greet the node even without a token, to detect an unresponsive one before a job is
         // sent to it. Also greet a master that had another protocol number, which it may still have.
-        if token.is_none() && !has_proved && !are_several && !self.masters.has_other_protocol(&self.address) {
+        let needs_greeting = self.always_greets || are_several || self.masters.has_other_protocol(&self.address);
+        if token.is_none() && !has_proved && !needs_greeting {
             return Ok(());
         }
         let is_known = match self.greet(token)? {

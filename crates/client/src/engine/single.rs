@@ -13,7 +13,7 @@ impl BatchPlan {
     /// Uploads the job's inputs and prepares its batch. Returns the master to [`send`] it to. `has_own_key` means that
     /// the user chose the key, so a master may already have the job.
     pub fn prepare_one(mut self, draft: &mut JobDraft, has_own_key: bool) -> Result<Connection, Error> {
-        let mut master = self.to.duplicate_interactive();
+        let mut master = self.to.duplicate_interactive().with_greeting();
         if has_own_key
             && let Some(unavailable) = draft.submit.key.as_ref().and_then(|key| switch_to_key_holder(&mut master, key))
         {
