@@ -7,7 +7,7 @@
 //! MUTIRAO_RELEASE=/path/to/node-0.1 cargo test --test it compatibility -- --ignored
 //! ```
 
-#[allow(dead_code, reason = "the programs are only compiled")]
+#[allow(dead_code, clippy::field_reassign_with_default, reason = "the programs are a record, and are only compiled")]
 #[path = "../compatibility/7f5d29eb/library.rs"]
 mod documented_library;
 

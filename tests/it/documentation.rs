@@ -153,14 +153,18 @@ fn every_command_and_option_in_a_sentence_exists() {
         let text = read(&page);
         let mut in_block = false;
         let mut in_console = false;
+        let mut lists_removed = false;
         for (line, text) in text.lines().enumerate() {
             if let Some(language) = text.strip_prefix("```") {
                 in_block = !in_block;
                 in_console = language == "console";
             }
-            // The first column of that page contains the commands of other programs.
-            let other_program = text.split_once(" | ").filter(|_| page.ends_with("migrating.md"));
-            let text = other_program.map_or(text, |(_, ours)| ours);
+            lists_removed = text == "| Removed | Use |" || lists_removed && text.starts_with('|');
+            // The first column of these tables contains removed commands, or those of other programs.
+            let text = match text.split_once(" | ") {
+                Some((_, current)) if lists_removed || page.ends_with("migrating.md") => current,
+                _ => text,
+            };
             let shown: Vec<&str> = match in_block {
                 // Skip output lines in console blocks, since they may also begin with the word `node`.
                 true if in_console && !text.starts_with("$ ") => Vec::new(),

@@ -29,8 +29,7 @@ pub(super) fn submit_all(address: &Address, count: u32, job: Duration, local: bo
     let ServiceMethod { service, method } = "sleep.run".parse().expect("it is a valid target");
     let params = Json::new(format!("{{\"ms\":{}}}", job.as_millis())).expect("it is JSON");
     let submit = Submit::new(service, method, params);
-    let mut options = JobOptions::default();
-    options.local = local;
+    let options = JobOptions { local, ..JobOptions::default() };
     let mut exchange =
         PipelinedRequests::new(0, &mutirao_cli_support::credentials::connection(address, REQUEST_TIMEOUT), |_| {});
     exchange.jobs.slow_start();

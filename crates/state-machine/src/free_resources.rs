@@ -211,8 +211,7 @@ mod tests {
 
     #[test]
     fn a_checkpointing_job_takes_one_slot_of_a_supporting_worker() {
-        let mut options = mutirao_wire::JobOptions::default();
-        options.checkpoint = Some("state".to_owned());
+        let options = mutirao_wire::JobOptions { checkpoint: Some("state".to_owned()), ..Default::default() };
         let needs = Needs::for_job(&mutirao_wire::Submit::to("a.b", &Default::default()).unwrap(), Some(&options));
         let other = worker_resources(1, &["gpu=1"]);
         let supporting = WorkerResources { checkpoints: true, ..other.clone() };

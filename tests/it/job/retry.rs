@@ -69,8 +69,7 @@ fn the_copy_of_a_job_is_changed_too() {
     write(&fixture, "data", "new");
     let mut client = Client::new(fixture.master.address()).unwrap();
     client.cancel(&job).unwrap();
-    let mut changes = RetryOptions::default();
-    changes.cancelled = true;
+    let changes = RetryOptions { cancelled: true, ..Default::default() };
     client.retry(&job, &changes, &[&fixture.directory.path().join("data")]).unwrap();
     fixture.master.node.process.kill();
     let _worker = worker(&backup, "w", &["--allow-exec"]);

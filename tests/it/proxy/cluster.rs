@@ -104,7 +104,7 @@ fn dead_and_frozen_processes_are_replaced() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn no_process_is_left_however_the_cluster_ends() {
-    let stubborn = "trap '' TERM; (setsid sleep 100 &); \"$NODE_PROGRAM\" webserver; sleep 100";
+    let stubborn = "trap '' TERM; (setsid sleep 100 &); \"$NODE_PROGRAM\" tool webserver; sleep 100";
     for (signal, code) in [(Signal::INT, Some(0)), (Signal::TERM, Some(0)), (Signal::KILL, None)] {
         let mut cluster = WebClusterProcess::start(1, &["--command", stubborn, "--grace", "0.2"]);
         assert!(cluster.processes() >= 7);
@@ -118,7 +118,7 @@ fn no_process_is_left_however_the_cluster_ends() {
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn running_requests_finish_and_servers_may_clean_up() {
-    let tidy = "(trap 'sleep 0.1; echo cleaned up' TERM; \"$NODE_PROGRAM\" webserver); true";
+    let tidy = "(trap 'sleep 0.1; echo cleaned up' TERM; \"$NODE_PROGRAM\" tool webserver); true";
     let mut cluster = WebClusterProcess::start(1, &["--command", tidy]);
     for (times, signal, end) in [(1, Signal::HUP, "restart finished"), (2, Signal::TERM, "proxy stopped")] {
         let mut slow = send(cluster.port, request_text("POST /slow?delay=0.8", &[], ""));
@@ -134,7 +134,7 @@ fn running_requests_finish_and_servers_may_clean_up() {
 
 #[test]
 fn output_that_nobody_reads_stops_no_server() {
-    let (mut command, _dir, port) = prepare(1, &["--command", "seq 50000; \"$NODE_PROGRAM\" webserver"]);
+    let (mut command, _dir, port) = prepare(1, &["--command", "seq 50000; \"$NODE_PROGRAM\" tool webserver"]);
     let mut child = command.args(["--start-timeout", "20"]).stdout(Stdio::piped()).spawn().unwrap();
     // The cluster briefly binds the port to see whether it is free, which resets any connection made at that moment.
     let answers = || try_get(port, "/").is_ok_and(|response| response.status == 200);
@@ -176,7 +176,7 @@ fn a_failed_start_names_its_cause() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_bad_release_costs_at_most_one_server_and_never_the_last() {
     for nodes in [1, 3] {
-        let line = "test ! -e broken && \"$NODE_PROGRAM\" webserver";
+        let line = "test ! -e broken && \"$NODE_PROGRAM\" tool webserver";
         let cluster = WebClusterProcess::start(nodes, &["--command", line, "--health-interval", "0.1"]);
         fs::write(cluster.dir.path().join("broken"), "").unwrap();
         (1..=2).for_each(|times| cluster.roll("halted", times));

@@ -128,7 +128,7 @@ fn commands_and_the_library_fail_over_to_another_master() {
     let _worker = worker(&second, "w", &[]);
     assert_eq!(client.wait(&job).unwrap(), json!(7));
     let both = format!("{},{}", first.address(), second.address());
-    for line in ["status", "loan ls --local", "member ls --local", "submit --copies 1 --wait system.echo 1"] {
+    for line in ["status", "loan ls --local", "job ls --local", "submit --copies 1 --wait system.echo 1"] {
         succeeds(site.command(line).env("NODE_TO", &both));
     }
     site.fails(&format!("member leave --to {both}"), 1, "nothing is listening");

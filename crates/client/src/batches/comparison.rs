@@ -372,8 +372,7 @@ mod tests {
     #[test]
     fn staying_in_the_lab_is_no_part_of_an_identity() {
         let submit = Submit::to("shell.run", &serde_json::json!({})).unwrap();
-        let mut in_lab = JobOptions::default();
-        in_lab.lab_only = true;
+        let in_lab = JobOptions { lab_only: true, ..Default::default() };
         assert_eq!(settings_digest(&submit, &in_lab), settings_digest(&submit, &JobOptions::default()));
     }
 
@@ -393,8 +392,7 @@ mod tests {
     #[test]
     fn a_job_whose_options_are_fixed_is_replaced_if_it_must_stay_in_the_lab() {
         let mut batch = comparison(&[(1, JobStatus::Ok), (2, JobStatus::Delayed)]);
-        let mut options = JobOptions::default();
-        options.lab_only = true;
+        let options = JobOptions { lab_only: true, ..Default::default() };
         batch.rescheduling.wanted = Some((Submit::to("a.b", &serde_json::json!(1)).unwrap(), options));
         assert_eq!([1, 2].map(|input| batch.match_job(identity(input), Some(input))), [JobId::new("1"), None]);
     }

@@ -213,8 +213,8 @@ impl BatchSummary {
 
     /// Fails unless every master that has accepted jobs of the batch is reachable.
     pub fn check_changeable(&self, name: &BatchName) -> Result<(), AskError> {
-        let mut gaps = Gaps::default();
-        gaps.elsewhere = self.unavailable_parts(self.answers.iter().flat_map(|answer| &answer.batches));
+        let elsewhere = self.unavailable_parts(self.answers.iter().flat_map(|answer| &answer.batches));
+        let gaps = Gaps { elsewhere, ..Gaps::default() };
         let why = gaps.describe(name.as_str()).pop();
         why.map_or(Ok(()), |why| Err(self.refusal(ErrorCode::WrongState, format!("nothing was changed: {why}"))))
     }

@@ -10,7 +10,7 @@ impl Bench {
     /// Creates two single-slot workers: `w` has inputs 1 and 2 cached, and `v` has 3 and 4.
     fn with_caches() -> Bench {
         let mut bench = Bench::with_gpu(1);
-        bench.join(LinkId(6), "v", 1, &json!({}));
+        bench.join(LinkId(6), "v", 1, &json!({"MEMORY": 100}));
         for (worker, id) in [("w", 1), ("w", 2), ("v", 3), ("v", 4)] {
             bench.scheduler.locality.record_cached(&ServerId::new(worker).unwrap(), &input(id));
         }

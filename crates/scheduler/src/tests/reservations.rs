@@ -34,7 +34,7 @@ fn jobs_that_wait_for_a_gpu_or_fit_nowhere_keep_no_slot_idle() {
     assert!(bench.submit("two", json!({"NEEDS": ["gpu"]})).is_empty());
     assert!(bench.submit("huge", json!({"SLOTS": 3})).is_empty());
     assert_eq!(bench.submit("plain", json!({})), ["plain"]);
-    assert!(bench.why("huge").starts_with("waits: no worker can run it"));
+    assert!(bench.why("huge").starts_with("waits: no worker has the required resources"));
     assert_eq!(bench.end("one"), ["two"]);
 }
 

@@ -647,7 +647,7 @@ mod tests {
     fn implied_needs_reach_a_lender_and_cannot_be_submitted() {
         let params = r#"{"project":{"root":"/a","needs_own_path":true}}"#;
         let fields = format!(r#""PARAMS":{params},"NEEDS":["a"],"IMPLIED":{{"CONDA":true}}"#);
-        let (body, _) = round_trip(&format!(r#"{{"TASK":"SUBMIT","SERVICE":"shell",{fields}}}"#));
+        let body = decode(format!(r#"{{"TASK":"SUBMIT","SERVICE":"shell",{fields}}}"#).as_bytes()).unwrap().body;
         let Body::Submit(submission) = body else { panic!("{body:?}") };
         assert_eq!(submission.options.needs.implied(), Default::default());
         let needs = super::Needs::for_job(&submission.submit, Some(&submission.options)).with_memory(1024);

@@ -107,7 +107,10 @@ fn a_worker_with_a_full_disk_is_avoided_until_it_is_resumed() {
 #[test]
 fn the_node_wakes_up_when_a_slot_stops_waiting_for_a_lookup() {
     let mut bench = DispatchBench::with_gpu(1);
-    bench.receive(CLIENT, &json!({"WORKER": "ALIVE", "WORKER_UUID": "v", "SLOTS": 1, "SERVICES": ["x"], "HAS": {}}));
+    bench.receive(
+        CLIENT,
+        &json!({"WORKER": "ALIVE", "WORKER_UUID": "v", "SLOTS": 1, "SERVICES": ["x"], "HAS": {"MEMORY": 100}}),
+    );
     let cached = [crate::node::InputContent { id: 1, bytes: 1 << 20 }];
     bench.node.scheduler.locality.record_cached(&ServerId::new("w").unwrap(), &cached);
     assert!(bench.submit("one", json!({"FILES": "set"})).is_empty());
@@ -121,7 +124,10 @@ fn the_node_wakes_up_when_a_slot_stops_waiting_for_a_lookup() {
 fn worker_of_the_next_stage(lookup_millis: u64) -> String {
     let mut bench = DispatchBench::with_gpu(1);
     assert_eq!(bench.submit("write", json!({})), ["write"]);
-    bench.receive(CLIENT, &json!({"WORKER": "ALIVE", "WORKER_UUID": "v", "SLOTS": 1, "SERVICES": ["x"], "HAS": {}}));
+    bench.receive(
+        CLIENT,
+        &json!({"WORKER": "ALIVE", "WORKER_UUID": "v", "SLOTS": 1, "SERVICES": ["x"], "HAS": {"MEMORY": 100}}),
+    );
     let output = vec![crate::node::InputContent { id: 1, bytes: 1 << 20 }];
     bench.node.on_cached(&bench.running[0].1, &output);
     bench.end("write");

@@ -284,6 +284,9 @@ impl SlotTestCluster {
                 }
                 message => slots.on_message(link, message, now),
             },
+            EndpointEvent::Message(Body::Error(error)) if error.code == mutirao_wire::ErrorCode::OtherProtocol => {
+                slots.on_error(link, error.detail, now)
+            }
             EndpointEvent::Message(other) => panic!("one master has refused the other: {other:?}"),
         }
         self.settle(master);
