@@ -144,10 +144,10 @@ def start_confining(stack: ExitStack, node: str, arguments: argparse.Namespace) 
 
 def cancel_returned_guest(lab: Lab) -> str | None:
     """If the job has come home, where it would wait for ever, cancels it and returns the reason."""
-    for job in json.loads(output_of(lab.begin("job", "ls", "--local", "--json", "--status=queued")))["JOBS"]:
+    for job in json.loads(output_of(lab.begin("job ls", "--local", "--json", "--status=queued")))["JOBS"]:
         if job.get("ATTEMPT"):
             reason = output_of(lab.begin("why", job["JOB_ID"])).strip().rpartition("has ended: ")[2]
-            output_of(lab.begin("job", "cancel", job["JOB_ID"]))
+            output_of(lab.begin("job cancel", job["JOB_ID"]))
             return f"went home: {reason}"
     return None
 

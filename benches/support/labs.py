@@ -1,6 +1,7 @@
 """Masters and workers on 127.0.0.1, and the commands that a user gives them. State is in the current directory."""
 
 import itertools
+import json
 import signal
 import subprocess
 from pathlib import Path
@@ -66,9 +67,11 @@ class Lab:
         if any(process.poll() is not None for process in self.processes):
             logs = [log.read_text()[-300:] for log in Path().glob(f"{self.name}*.log")]
             raise RuntimeError(f"a node of {self.name} has ended: {logs}")
-        command = self.begin("member", "ls", "--local")
-        lines = command.communicate(timeout=LONGEST)[0].splitlines()
-        return command.returncode == 0 and sum(" worker " in line and "shell" in line for line in lines) == count
+        command = self.begin("tool send", "WORKERS")
+        answer = command.communicate(timeout=LONGEST)[0]
+        if command.returncode != 0:
+            return False
+        return sum("shell" in worker["SERVICES"] for worker in json.loads(answer)["WORKERS"]) == count
 
     def restart_master(self) -> None:
         self.processes[0].terminate()
@@ -91,7 +94,9 @@ class Lab:
         return subprocess.Popen([self.node, *words], cwd=directory, env=variables, stdout=pipe, stderr=pipe, text=True)
 
     def begin(self, command: str, *words: str) -> subprocess.Popen[str]:
-        return self.launch([command, f"--to=127.0.0.1:{self.port}", *self.credentials("client"), *words], Path())
+        """`command` may have several words, such as `job ls`."""
+        master = [f"--to=127.0.0.1:{self.port}", *self.credentials("client")]
+        return self.launch([*command.split(), *master, *words], Path())
 
     def each(self, jobs: int, *words: str) -> list[str]:
         """Runs a command for the numbers from 1, and returns the words that the jobs have printed."""

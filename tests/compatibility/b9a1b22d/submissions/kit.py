@@ -357,14 +357,14 @@ def make(introduction: str, cases: list[Case]) -> int:
     return 0
 
 
-def without_ignored_needs(line: str) -> str:
-    """A line of 0.4.0 without the needs `mutirao-*`, which masters drop."""
+def without_ignored_fields(line: str) -> str:
+    """A line of 0.4.0 without `TREE` and the needs `mutirao-*`, which have no effect."""
 
     def others(found: re.Match[str]) -> str:
         names = [name for name in json.loads(found[1]) if not name.startswith("mutirao-")]
         return f" NEEDS={json.dumps(names, separators=(',', ':'))}" if names else ""
 
-    return re.sub(r" NEEDS=(\[[^]]*\])", others, line)
+    return re.sub(r" NEEDS=(\[[^]]*\])", others, line.replace(" TREE=true", ""))
 
 
 def without_settings_digests(lines: list[str], stored: list[str]) -> list[str]:
@@ -376,7 +376,7 @@ def without_settings_digests(lines: list[str], stored: list[str]) -> list[str]:
 
 
 def holds(fact: str, stored: list[str], found: list[str]) -> bool:
-    expected = without_call_digests(without_settings_digests(list(map(without_ignored_needs, stored)), stored))
+    expected = without_call_digests(without_settings_digests(list(map(without_ignored_fields, stored)), stored))
     found = without_call_digests(without_settings_digests(found, stored))
     print("ok    " if found == expected else "FAILED", fact, flush=True)
     for line in difflib.unified_diff(expected, found, "0.4.0", "now", lineterm=""):
