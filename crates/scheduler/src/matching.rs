@@ -326,11 +326,11 @@ impl<'a> Matcher<'a> {
     }
 
     /// Whether borrowing whole workers may help a job class, judging by the workers already borrowed or, if there are
-    /// none, by this master's own.
+    /// none, by this master's own. Any native worker meets needs that are not large, such as having input files.
     pub fn would_borrowing_help(&self, class: JobClassId) -> bool {
         match self.farm.has_borrowed() {
             true => self.farm.owners().any(|(worker, _)| self.could_take(Some(worker), &self.requirements(class))),
-            false => self.has_worker_for(class),
+            false => !self.queue.classes().needs(class).is_large() || self.has_worker_for(class),
         }
     }
 
