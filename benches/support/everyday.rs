@@ -28,7 +28,7 @@ SLOW='touch started; until test -e go; do sleep 0.01; done; touch finished'
 await() { until "$@" >/dev/null 2>&1; do sleep 0.005; done; }
 all_done() { set -- done/*; test $# = $N; }
 all_shown() { test "$(grep -rho 'output-[0-9]\+' "$@" | sort -u | wc -l)" = $N; }
-master() { "$NODE" --port $PORT --cpu-threshold 0 --log-level error & await "$NODE" jobs; }
+master() { "$NODE" --port $PORT --cpu-threshold 0 --log-level error & await "$NODE" job ls --local; }
 farm() { master; "$NODE" worker --master $NODE_TO --name w --port 0 --slots 4 --allow-exec --log-level error &
     worker=$!; "$NODE" submit --wait shell.run -- true; }
 node_failed() { farm; seq $N | "$NODE" each --batch b "$JOB" || true; }

@@ -45,15 +45,15 @@ fn three_masters_and_their_workers_run_from_the_written_directories() {
         shell.args(["-c", &format!(". \"$1\"/admin.env && {line}"), PROGRAM]).arg(&dir).current_dir(site.path(""));
         String::from_utf8(shell.output().unwrap().stdout).unwrap()
     };
-    wait_until("a leader and two voters", || admin("\"$0\" members").matches(" votes").count() == 2);
-    // The extra worker joins whichever master listens first, but `workers` only queries the first master.
+    wait_until("a leader and two voters", || admin("\"$0\" member ls").matches(" votes").count() == 2);
+    // The extra worker joins whichever master listens first, but `--local` only queries the first master.
     let workers = hosts.into_iter().chain(["127.0.0.5"]);
     let _workers: Vec<TestProcess> = workers.map(|host| start(&machine(host), "mutirao-worker", &["worker"])).collect();
-    wait_until("the added worker", || admin("\"$0\" workers").contains("127.0.0.5-worker"));
+    wait_until("the added worker", || admin("\"$0\" member ls --local").contains("127.0.0.5-worker"));
     assert_eq!(admin("echo 7 | \"$0\" each 'echo got {}'"), "got 7\n");
-    let started = admin("\"$0\" run web --copies 2 --health http://:PORT/health -- \"$0\" webserver");
+    let started = admin("\"$0\" app run web --instances 2 --health http://:PORT/health -- \"$0\" tool webserver");
     assert!(started.contains("2 of 2 ready"), "{started}");
-    assert_eq!(admin("unset NODE_SECRET_FILE; \"$0\" jobs || echo refused"), "refused\n");
+    assert_eq!(admin("unset NODE_SECRET_FILE; \"$0\" job ls || echo refused"), "refused\n");
 }
 
 #[test]

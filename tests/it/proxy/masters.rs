@@ -23,7 +23,7 @@ fn the_proxy_follows_an_update_without_its_registry_and_serves_without_any_maste
     let proxy =
         ProxyProcess::start(&format!("--service web --registry {} --queue-timeout 1m", masters.address(registry)));
     let served_by = || web::get(proxy.port, "/").field("X-Server-ID").map(str::to_owned);
-    run(&masters, "--copies 1", "old");
+    run(&masters, "--instances 1", "old");
     wait_until("the first instance", || served_by().is_some());
 
     masters.kill(registry);
