@@ -254,8 +254,8 @@ find_orphans() {
     while IFS=$'\t' read -r program test reason; do
         step=${reason##*: .ci/run }
         if [ -z "$reason" ]; then
-            # The tests of tests/support are also in tests/it.
-            is_among "$program" "$ordinary_programs" || [[ $test == support::* ]] ||
+            # The tests of tests/support are also in tests/it, and those of its `history` in tests/slow.
+            is_among "$program" "$ordinary_programs" || [[ $test == support::* || $test == history::* ]] ||
                 echo "error: $program $test: no step runs the tests of this program unless they are ignored and name it"
         elif [[ $reason == "manual: "?* ]]; then
             continue
