@@ -295,7 +295,11 @@ fn a_worker_that_is_overbooked_is_noticed() {
 fn a_starved_job_is_noticed() {
     let enlarge = |line: &str| line.replace("licence=1\"],\"PARAMS", "licence=2\"],\"PARAMS");
     let recovery = Duration::from_secs(60);
-    assert_violation("has the required resources", |seed| Plan { tamper: Some(enlarge), recovery, ..labs_with_needs(seed) });
+    assert_violation("has the required resources", |seed| Plan {
+        tamper: Some(enlarge),
+        recovery,
+        ..labs_with_needs(seed)
+    });
 }
 
 /// The first `count` seeds, or only the one in `MUTIRAO_SIM_SEED`.

@@ -121,7 +121,8 @@ impl EncryptedMaster {
 
     /// The stores that have plain text in a file name or in a file's contents.
     fn plaintext_stores(&self) -> Vec<String> {
-        let words = [MARKER, "shell", "\"format\":1", "\"boot\":", "FORMAT", "tokens", "\"KEY\"", "grupo_08", "127.0.0.1:"];
+        let words =
+            [MARKER, "shell", "\"format\":1", "\"boot\":", "FORMAT", "tokens", "\"KEY\"", "grupo_08", "127.0.0.1:"];
         let dir = self.dir();
         let mut found = Vec::new();
         for (path, content) in stored(&dir) {
