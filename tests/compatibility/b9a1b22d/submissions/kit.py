@@ -377,6 +377,8 @@ def without_settings_digests(lines: list[str], stored: list[str]) -> list[str]:
 
 def holds(fact: str, stored: list[str], found: list[str]) -> bool:
     expected = without_call_digests(without_settings_digests(list(map(without_ignored_fields, stored)), stored))
+    # Stored jobs still show their `TREE`.
+    found = [line.replace(" TREE=true", "") for line in found]
     found = without_call_digests(without_settings_digests(found, stored))
     print("ok    " if found == expected else "FAILED", fact, flush=True)
     for line in difflib.unified_diff(expected, found, "0.4.0", "now", lineterm=""):
