@@ -317,11 +317,13 @@ words! {
 
 impl NodeEntry {
     /// Whether the value for this field comes from the peer, and is not merely assumed.
+    #[doc(hidden)]
     pub fn has_reported(&self, field: LoadField) -> bool {
         !self.unreported.contains(&field)
     }
 
     /// The status by which to decide whether something is wrong: LEFT for as long as the peer stays cleanly stopped.
+    #[doc(hidden)]
     pub fn status_for_alerts(&self) -> Status {
         if self.status == Status::Timeout && self.stopped_cleanly { Status::Left } else { self.status }
     }
