@@ -64,6 +64,8 @@ struct ProjectHistory<'a> {
     project: PathBuf,
     state: tempfile::TempDir,
     master: &'a TestMaster,
+    /// Whether the last run of the script was interrupted, and only collected afterwards. It can then still be resumed.
+    is_script_resumable: bool,
 }
 
 /// Runs a history for each seed, or only for `MUTIRAO_SIM_SEED`, in a new directory below `parent`.
@@ -75,8 +77,9 @@ pub(crate) fn check(parent: &Path, seeds: RangeInclusive<u64>) {
         println!("MUTIRAO_SIM_SEED={seed}");
         let project = parent.join(seed.to_string());
         fs::create_dir(&project).unwrap();
+        let state = tempfile::tempdir().unwrap();
         let mut history =
-            ProjectHistory { rng: Rng::new(seed), project, state: tempfile::tempdir().unwrap(), master: &master };
+            ProjectHistory { rng: Rng::new(seed), project, state, master: &master, is_script_resumable: false };
         for step in 0..STEPS {
             history.edit(step);
             history.run(step);
@@ -188,8 +191,11 @@ impl ProjectHistory<'_> {
         words.extend(["sh job.sh {}", ":::"].into_iter().chain(inputs.iter().map(String::as_str)));
         let signals = [None, None, Some(Signal::INT), Some(Signal::KILL)];
         let [first, second] = [(); 2].map(|()| signals[self.rng.below(4) as usize]);
-        println!("{words:?} {action:?} {first:?}, {repaired} {second:?}");
-        let mut said = self.interrupt(&words, first);
+        // The same command would resume that run, or be refused because its files have changed since.
+        let again = std::mem::take(&mut self.is_script_resumable).then_some("--again");
+        let first_words = Vec::from_iter([words[0]].into_iter().chain(again).chain(words[1..].iter().copied()));
+        println!("{first_words:?} {action:?} {first:?}, {repaired} {second:?}");
+        let mut said = self.interrupt(&first_words, first);
         let was_seen = has_summary(&said);
         write(repaired, &text);
         if was_seen && self.rng.below(4) == 0 {
@@ -201,6 +207,8 @@ impl ProjectHistory<'_> {
                 said += &self.interrupt(&["batch", "results", &batch, "--wait"], None);
                 if said.contains("incomplete") {
                     said += &self.interrupt(&words, None);
+                } else {
+                    self.is_script_resumable = true;
                 }
             } else if !has_summary(&said) {
                 said += &self.interrupt(&words, None);
