@@ -35,7 +35,7 @@ impl ExecFarm {
 
     /// A shell line that starts the saver, waits until it is ready, and then runs `rest`.
     fn wrapper(&self, seconds: &str, rest: &str) -> String {
-        let start = format!("(setsid env -i PATH=\"$PATH\" sh saver.sh {seconds} 2>/dev/null &)");
+        let start = format!("(setsid env -i PATH=\"$PATH\" sh saver.sh {seconds} >/dev/null 2>&1 &)");
         format!("cd {}; {start}; until [ -s saver ]; do sleep 0.01; done; {rest}", self.site.path("").display())
     }
 
@@ -85,6 +85,45 @@ fn a_process_that_drains_a_pipe_may_finish() {
     let farm = ExecFarm::start();
     let job = farm.submit("bash -c 'echo whole | tee >(sleep 0.5; cat >&3) >/dev/null' 3>&1");
     assert_eq!(farm.stdout_of(&job), "whole\n");
+}
+
+#[test]
+fn background_work_finishes_in_a_shared_and_in_a_private_directory() {
+    let farm = ExecFarm::start();
+    let line = "(sleep 0.5; echo a) > a 2>&1 & (sleep 0.7; echo b > b) & \
+                (sleep 0.9; echo c > c) >/dev/null 2>&1 & setsid sh -c 'sleep 1.1; echo d' > d 2>&1 &";
+    let shared = format!("submit --wait --workdir {}", farm.site.path("").display());
+    for (words, dir) in [("submit --output-dir out", "out/"), (shared.as_str(), "")] {
+        succeeds(&mut farm.command(words, line));
+        for name in ["a", "b", "c", "d"] {
+            assert_eq!(fs::read_to_string(farm.site.path(&format!("{dir}{name}"))).unwrap(), format!("{name}\n"));
+        }
+    }
+}
+
+#[test]
+#[ignore = "takes 10 s or more: .ci/run ignored"]
+fn a_job_fails_once_and_names_a_process_that_still_writes_its_file() {
+    let farm = ExecFarm::start();
+    let job = farm.submit(&format!("cd {}; sleep 1000 > log 2>&1 & echo $! > child", farm.site.path("").display()));
+    let child = farm.line_of("child");
+    let answer = farm.master.result(&job);
+    assert_eq!((&answer["STATUS"], &answer["ATTEMPT"]), (&json!("NOK"), &json!(1)), "{answer}");
+    assert!(answer["REASON"].as_str().unwrap().contains(&format!("stopped: {child} sleep;")), "{answer}");
+    assert!(answer["RESULT"]["EXIT"].is_null(), "{answer}");
+    wait_gone(&child);
+}
+
+#[test]
+fn a_job_can_be_cancelled_while_it_waits_for_background_work() {
+    let farm = ExecFarm::start();
+    let line = "(trap 'echo term > got; exit' TERM; while kill -0 $$; do sleep 0.01; done; echo ready > ready; \
+                sleep 1000 & wait) &";
+    let job = farm.submit(&format!("cd {}; {line}", farm.site.path("").display()));
+    farm.line_of("ready");
+    farm.master.node.ok(&format!("job cancel {job}"));
+    assert_eq!(farm.line_of("got"), "term");
+    assert_eq!(farm.master.result(&job)["STATUS"], "CANCELLED");
 }
 
 #[test]

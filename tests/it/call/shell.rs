@@ -137,9 +137,11 @@ fn a_stopped_command_gets_time_to_clean_up() {
     assert_eq!(harness.line_of("done"), "clean");
 }
 
-/// A script that builds a process tree, with a child, a daemon in its own session, and an orphaned grandchild.
+/// A script that builds a process tree, with a child, a daemon in its own session, and an orphaned grandchild. None
+/// of them holds the output.
 #[cfg(target_os = "linux")]
-const TREE: &str = "sleep 1001 & echo $! > child; (setsid sh -c 'echo $$ > daemon; exec sleep 1002' &) ; \
+const TREE: &str = "exec >/dev/null 2>&1; \
+                    sleep 1001 & echo $! > child; (setsid sh -c 'echo $$ > daemon; exec sleep 1002' &) ; \
                     setsid sh -c 'sleep 1003 & echo $! > orphan'; sleep 0.01 & wait $!; ";
 
 #[test]
@@ -168,7 +170,7 @@ fn the_whole_process_tree_ends_with_a_run_and_unrelated_processes_do_not() {
     gone(&pids);
 
     let (run, pids) = begin("exit 0");
-    assert!(matches!(harness.wait_outcome(run), Outcome::Ok(_)), "what stays in the background holds nothing up");
+    assert!(matches!(harness.wait_outcome(run), Outcome::Ok(_)), "idle helpers and daemons do not fail the run");
     gone(&pids);
 
     let (_, pids) = begin("sleep 1006");

@@ -4,9 +4,9 @@
 //! A process id may be reused at any time. On Linux, a single process is therefore signalled through a descriptor
 //! (pidfd), which is opened before the start time of the process is checked.
 
-use std::collections::BTreeMap;
-use std::fs;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
+use std::{fmt, fs};
 
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process, test_kill_process_group};
@@ -18,7 +18,7 @@ use super::oom::ProcessSample;
 const MARKER_VAR: &str = "MUTIRAO_RUN";
 
 /// The maximum number of processes listed in a report.
-const MAX_NAMED: usize = 10;
+pub(super) const MAX_NAMED: usize = 10;
 
 /// The flag `PF_FORKNOEXEC` in `/proc/ID/stat`.
 const FORKED: u64 = 0x40;
@@ -44,6 +44,7 @@ struct ProcStat {
     name: String,
     parent: i32,
     group: i32,
+    session: i32,
     /// Start time in ticks since boot. Together with the process id, this identifies a process.
     started: u64,
     /// Whether the process has exited but not been reaped.
@@ -78,15 +79,33 @@ impl TreeSample {
 
     /// The number of threads in the sample that are running or waiting for a core.
     pub(super) fn runnable_threads(&self) -> usize {
-        let count = |(id, entry): (&i32, &ProcStat)| {
-            if entry.threads <= 1 {
-                return usize::from(entry.is_runnable);
-            }
-            let threads = fs::read_dir(format!("/proc/{id}/task")).into_iter().flatten().flatten();
-            let entries = threads.filter_map(|thread| parse(&fs::read(thread.path().join("stat")).ok()?));
-            entries.filter(|thread| thread.is_runnable).count()
-        };
-        self.0.iter().map(count).sum()
+        self.0.iter().map(|(id, entry)| runnable_threads(*id, entry)).sum()
+    }
+}
+
+fn runnable_threads(id: i32, entry: &ProcStat) -> usize {
+    if entry.threads <= 1 {
+        return usize::from(entry.is_runnable);
+    }
+    let threads = fs::read_dir(format!("/proc/{id}/task")).into_iter().flatten().flatten();
+    let entries = threads.filter_map(|thread| parse(&fs::read(thread.path().join("stat")).ok()?));
+    entries.filter(|thread| thread.is_runnable).count()
+}
+
+/// A running process of a tree. It is displayed as its id and its name.
+pub(super) struct TreeMember {
+    pub(super) id: i32,
+    name: String,
+    /// Whether it is still in the session in which the tree was started.
+    pub(super) is_attached: bool,
+    /// Whether one of its threads is runnable, or it is waiting for a disk.
+    pub(super) is_busy: bool,
+    pub(super) has_child: bool,
+}
+
+impl fmt::Display for TreeMember {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{} {}", self.id, self.name)
     }
 }
 
@@ -181,10 +200,20 @@ impl TreeMembers {
         self.find().into_keys().collect()
     }
 
-    /// Whether any thread of the tree is runnable, or any process is waiting for a disk.
-    pub(super) fn is_busy(&self) -> bool {
-        let sample = TreeSample(self.find());
-        sample.runnable_threads() > 0 || sample.0.values().any(|entry| entry.awaits_disk)
+    /// The running processes, or `None` without `/proc`. Only the process that started the tree may call this.
+    pub(super) fn list(&self) -> Option<Vec<TreeMember>> {
+        let session = parse(&fs::read("/proc/self/stat").ok()?)?.session;
+        let mut found = self.find();
+        found.retain(|_, entry| !entry.is_zombie && !entry.is_dying);
+        let parents = BTreeSet::from_iter(found.values().map(|entry| entry.parent));
+        let member = |(id, entry): (i32, ProcStat)| TreeMember {
+            id,
+            is_attached: entry.session == session,
+            is_busy: entry.awaits_disk || runnable_threads(id, &entry) > 0,
+            has_child: parents.contains(&id),
+            name: entry.name,
+        };
+        Some(found.into_iter().map(member).collect())
     }
 
     fn find(&self) -> BTreeMap<i32, ProcStat> {
@@ -290,6 +319,7 @@ fn parse(stat: &[u8]) -> Option<ProcStat> {
         is_zombie: matches!(*fields.first()?, "Z" | "X"),
         parent: fields.get(1)?.parse().ok()?,
         group: fields.get(2)?.parse().ok()?,
+        session: fields.get(3)?.parse().ok()?,
         started: fields.get(19)?.parse().ok()?,
         resident: fields.get(21)?.parse().ok()?,
         is_forked: flags & FORKED != 0,
@@ -338,6 +368,7 @@ mod tests {
             name: name.into(),
             parent: 7,
             group: 8,
+            session: 9,
             started: 12345,
             is_zombie: false,
             resident: 20,

@@ -8,6 +8,7 @@
 //! A tree is stopped at the request of its owner (the process that started it), or when its lease expires, its first
 //! process exits or its owner dies. Every process then gets TERM, and those left after the grace period get KILL. Only
 //! lease expiry or the owner's death shortens that period. The tree has ended when its last process has exited.
+//! A job's background work may [finish first](TreeOptions::awaits_background).
 //!
 //! The watchdog is a copy of this program that manages one tree at a time. It sleeps until a child exits, a request
 //! arrives or a deadline is due. A thread that runs one command after another reuses its watchdog. Which processes it
@@ -26,6 +27,8 @@
 //! Cgroups would need privileges that users lack.
 
 #[cfg(unix)]
+mod background;
+#[cfg(unix)]
 pub mod budget;
 #[cfg(unix)]
 mod children;
@@ -33,8 +36,6 @@ mod children;
 mod cmd_directory;
 #[cfg(unix)]
 mod deadlines;
-#[cfg(unix)]
-mod draining;
 #[cfg(unix)]
 mod idle;
 #[cfg(unix)]
@@ -98,6 +99,9 @@ pub fn pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
     }
 }
 
+/// How long a job's background work may continue after its first process has exited.
+pub const BACKGROUND_WAIT: Duration = Duration::from_secs(10);
+
 /// Standard input, output and error of a new tree. `None` is the null device.
 pub type StdioHandles = [Option<Handle>; 3];
 
@@ -127,6 +131,10 @@ pub struct TreeOptions {
     pub is_low_priority: bool,
     /// The umask of the first process, if it is not that of its owner. Unix only.
     pub umask: Option<u16>,
+    /// Whether processes that outlive the first one and still work get [`BACKGROUND_WAIT`] to finish. On Windows, only
+    /// [`TreeWaiter::communicate`] waits, and only for those that hold the output.
+    #[serde(default)]
+    pub awaits_background: bool,
 }
 
 impl TreeOptions {
@@ -143,6 +151,7 @@ impl TreeOptions {
             memory: None,
             is_low_priority: false,
             umask: None,
+            awaits_background: false,
         }
     }
 }
@@ -177,6 +186,8 @@ pub struct TreeExit {
     pub killed: bool,
     /// The pids and names of some of the processes that had to be stopped after the first process exited on its own.
     pub left_behind: Vec<String>,
+    /// The pids and names of some of the processes that were stopped while still at work, after [`BACKGROUND_WAIT`].
+    pub unfinished: Vec<String>,
     /// The resource usage of a measured tree. `None` if its watchdog was a thread.
     pub usage: Option<TreeUsage>,
     /// The tree's memory use in bytes, if it was killed for exceeding its limit.

@@ -138,6 +138,7 @@ pub(super) struct TreeEnd {
     pub(super) stopped: bool,
     pub(super) killed: bool,
     pub(super) left_behind: Vec<String>,
+    pub(super) unfinished: Vec<String>,
     /// Processes that outlived KILL. The watchdog exits if there are any.
     pub(super) survivors: Vec<String>,
     pub(super) usage: Option<TreeUsage>,

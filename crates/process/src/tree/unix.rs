@@ -434,6 +434,7 @@ impl TreeWaiter {
                         stopped: end.stopped,
                         killed: end.killed,
                         left_behind: end.left_behind,
+                        unfinished: end.unfinished,
                         usage: end.usage,
                         excess_memory: end.excess,
                         oom_suspect: evicted_bytes.or(end.oom_suspect),

@@ -7,9 +7,9 @@
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -19,8 +19,8 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait, waitpid};
 
+use super::background::{BackgroundWait, JobResources, LINGER};
 use super::deadlines::{SignalDeadlines, StopSignal};
-use super::draining::{LINGER, PipeDrain};
 use super::members::{self, TreeMembers};
 use super::meter::UsageMeter;
 use super::protocol::{StartRequest, TreeEnd, WatchdogLink, WatchdogReport, WatchdogRequest};
@@ -70,16 +70,15 @@ struct WatchedTree {
     /// The raw exit status of the first process.
     status: Option<i32>,
     stopped: bool,
-    /// The inode of the tree's standard input.
-    stdin_inode: u64,
-    /// Whether the command line contains the process substitution `>(`.
-    expects_reader: bool,
-    /// Set when a job's first process exits, and kept until its remaining processes are stopped.
-    draining: Option<PipeDrain>,
+    /// Set if the tree's background work is to be awaited, until that wait begins.
+    resources: Option<JobResources>,
+    /// Set while a job waits for its background work.
+    background: Option<BackgroundWait>,
     /// When TERM was last forwarded to the tree.
     forwarded_term_at: Option<Time>,
     killed_at: Option<Time>,
     left_behind: Vec<String>,
+    unfinished: Vec<String>,
     meter: Option<UsageMeter>,
     sandbox: Option<ActiveSandbox>,
     exceeded_limit: Option<String>,
@@ -128,9 +127,9 @@ impl TreeWatchdog {
             tree.measure_if_due(now());
             if had_first && tree.members.first.is_none() {
                 self.report(&WatchdogReport::FirstEnded);
-                tree.draining = Some(PipeDrain::new(tree.stdin_inode, tree.expects_reader, now()));
+                tree.handle_leftovers(now());
             }
-            tree.stop_leftovers(now());
+            tree.poll_background(now());
             // Always wait for a sandboxed tree, which could otherwise turn its outputs into symlinks while the worker
             // reads them.
             let must_wait = (tree.options.lease.is_some() && self.has_owner) || tree.sandbox.is_some();
@@ -144,14 +143,24 @@ impl TreeWatchdog {
                 break;
             }
         }
-        let WatchedTree { status, stopped, left_behind, killed_at, meter, sandbox: sandboxed, exceeded_limit, .. } =
-            tree;
+        let WatchedTree {
+            status,
+            stopped,
+            left_behind,
+            unfinished,
+            killed_at,
+            meter,
+            sandbox: sandboxed,
+            exceeded_limit,
+            ..
+        } = tree;
         let findings = sandboxed.map(ActiveSandbox::finish).unwrap_or_default();
         WatchdogReport::Ended(TreeEnd {
             status,
             stopped,
             killed: killed_at.is_some(),
             left_behind,
+            unfinished,
             survivors,
             usage: meter.as_ref().and_then(UsageMeter::usage),
             excess: meter.as_ref().and_then(UsageMeter::excess),
@@ -189,9 +198,8 @@ impl TreeWatchdog {
             lower_priority();
         }
         let mut command = build_command(&start, is_process);
-        let expects_reader = command.get_args().any(|word| word.to_string_lossy().contains(">("));
-        let input = File::from(input);
-        let input_inode = input.metadata().map_or(0, |found| found.ino());
+        let dir = start.dir.as_ref().map(Path::new);
+        let resources = options.awaits_background.then(|| JobResources::new([&input, &output, &errors], dir));
         command.stdin(input).stdout(output).stderr(errors);
         let meter = options.is_measured.then(|| UsageMeter::new(options.memory, is_process));
         let job_umask = if is_process { options.umask } else { None };
@@ -229,12 +237,12 @@ impl TreeWatchdog {
             first_pidfd,
             status: None,
             stopped: false,
-            stdin_inode: input_inode,
-            expects_reader,
-            draining: None,
+            resources,
+            background: None,
             forwarded_term_at: None,
             killed_at: None,
             left_behind: Vec::new(),
+            unfinished: Vec::new(),
             meter,
             sandbox: sandboxed,
             exceeded_limit: None,
@@ -270,7 +278,7 @@ impl TreeWatchdog {
         let wakes_on_exit = if tree.members.first.is_some() { wakes_on_first } else { tree.members.watchdog.is_some() };
         let next_sample = tree.meter.as_ref().map_or(Time::FAR, |meter| meter.next_sample);
         let mut until = tree.deadlines.next().min(next_sample);
-        if !wakes_on_exit || tree.killed_at.is_some() || tree.draining.is_some() {
+        if !wakes_on_exit || tree.killed_at.is_some() || tree.background.is_some() {
             until = until.min(now() + POLL_INTERVAL);
         }
         let timeout = self.alarm.set(until).and_then(|timeout| timeout.try_into().ok());
@@ -399,16 +407,30 @@ impl WatchedTree {
         }
     }
 
-    /// Schedules a stop for the processes that outlived the first one, unless they are draining a pipe or already being
-    /// stopped.
-    fn stop_leftovers(&mut self, now: Time) {
-        let Some(mut draining) = self.draining.take() else { return };
-        if self.deadlines.last_sent.is_some() {
-            return;
+    /// Begins to wait for the processes that have outlived the first one, or schedules their stop.
+    fn handle_leftovers(&mut self, now: Time) {
+        // Whatever has killed the command was meant for all its work.
+        let was_killed = [Signal::TERM, Signal::KILL].iter().any(|signal| self.status == Some(signal.as_raw()));
+        match self.resources.take() {
+            Some(job) if !was_killed => self.background = Some(BackgroundWait::new(job, now)),
+            _ => self.stop_leftovers(now + LINGER, now),
         }
-        let is_job_done = self.options.is_measured && self.forwarded_term_at.is_none();
-        if is_job_done && draining.should_wait(&self.members, now) {
-            self.draining = Some(draining);
+    }
+
+    /// Ends the wait for a job's background work when it is over, or when the tree has been signalled.
+    fn poll_background(&mut self, now: Time) {
+        let Some(wait) = &mut self.background else { return };
+        if self.deadlines.last_sent.is_none() && self.forwarded_term_at.is_none() {
+            let Some(unfinished) = wait.poll(&self.members, now) else { return };
+            self.unfinished = unfinished;
+        }
+        self.background = None;
+        self.stop_leftovers(now, now);
+    }
+
+    /// Schedules a stop for the processes that outlived the first one, unless they are already being stopped.
+    fn stop_leftovers(&mut self, term_at: Time, now: Time) {
+        if self.deadlines.last_sent.is_some() {
             return;
         }
         // Do not repeat a TERM that was forwarded recently, because many programs abort their graceful shutdown on a
@@ -416,7 +438,6 @@ impl WatchedTree {
         if self.forwarded_term_at.is_some_and(|at| now < at + self.options.grace) {
             self.deadlines.last_sent = Some(StopSignal::Term);
         }
-        let term_at = now.max(draining.started_at + LINGER);
         self.deadlines.stop(term_at, term_at + self.options.grace);
     }
 
@@ -436,8 +457,8 @@ impl WatchedTree {
         let is_first_signal = self.deadlines.last_sent.is_none();
         let step = self.deadlines.take_due(now);
         if step.is_some() && is_first_signal {
-            // A job that is stopped while draining a pipe has not finished writing its files.
-            self.stopped = self.members.first.is_some() || self.draining.is_some();
+            // A job that is stopped while it waits for its background work has not finished writing its files.
+            self.stopped = self.members.first.is_some() || self.background.is_some();
             if !self.stopped {
                 self.left_behind = self.members.running();
             }

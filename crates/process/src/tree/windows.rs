@@ -18,7 +18,7 @@ use mutirao_primitives::time::Time;
 use process_wrap::std::resume_process;
 use win32job::{ExtendedLimitInfo, Job};
 
-use super::{KillSchedule, StdioHandles, TreeExit, TreeOptions, cmd_directory, spawn_small_thread};
+use super::{BACKGROUND_WAIT, KillSchedule, StdioHandles, TreeExit, TreeOptions, cmd_directory, spawn_small_thread};
 
 /// How often to check whether a command that prints nothing has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -50,6 +50,12 @@ impl SharedJob {
     /// Kills all processes by closing the job object. Returns false if it was already closed.
     fn close(&self) -> bool {
         self.state().job.take().is_some()
+    }
+
+    /// The ids of some of the running processes.
+    fn running(&self) -> Vec<String> {
+        let ids = self.state().job.as_ref().and_then(|job| job.query_process_id_list().ok()).unwrap_or_default();
+        ids.iter().take(10).map(ToString::to_string).collect()
     }
 
     /// The time left on the lease. `None` if it has expired, or if the job object is closed.
@@ -116,7 +122,7 @@ impl ProcessTree {
             let watched = job.clone();
             spawn_small_thread("lease", move || watched.watch_lease())?;
         }
-        Ok((ProcessTree(job.clone()), TreeWaiter { job, child }))
+        Ok((ProcessTree(job.clone()), TreeWaiter { job, child, awaits_background: options.awaits_background }))
     }
 
     /// Kills every process immediately.
@@ -195,6 +201,7 @@ fn copy_arguments(from: &Command, to: &mut Command) {
 pub struct TreeWaiter {
     job: SharedJob,
     child: Child,
+    awaits_background: bool,
 }
 
 impl TreeWaiter {
@@ -238,14 +245,26 @@ impl TreeWaiter {
             })?;
         }
         drop(sender);
-        while self.child.try_wait()?.is_none() {
+        let mut exited_at = None;
+        let mut unfinished = Vec::new();
+        // The pipes close when the last process that holds one has exited or is killed.
+        loop {
+            if self.child.try_wait()?.is_some() {
+                if !self.awaits_background {
+                    break;
+                }
+                if exited_at.get_or_insert_with(Instant::now).elapsed() >= BACKGROUND_WAIT {
+                    unfinished = self.job.running();
+                    break;
+                }
+            }
             match chunks.recv_timeout(POLL_INTERVAL) {
                 Ok((stream, bytes)) => take(Some((stream, bytes.as_slice()))),
                 Err(RecvTimeoutError::Timeout) => take(None),
                 Err(RecvTimeoutError::Disconnected) => break,
             };
         }
-        let end = self.wait();
+        let end = self.wait().map(|end| TreeExit { left_behind: unfinished.clone(), unfinished, ..end });
         while let Ok((stream, bytes)) = chunks.recv_timeout(Duration::from_secs(1)) {
             take(Some((stream, bytes.as_slice())));
         }

@@ -332,7 +332,8 @@ impl Checkpoint {
 
 /// Whether the processes of a command have had the chance to finish what they were writing.
 fn is_clean_exit(end: &TreeExit, handles_term: bool) -> bool {
-    let is_killed = end.killed || end.oom_suspect.is_some() || cfg!(windows) && end.stopped;
+    let is_killed =
+        end.killed || end.oom_suspect.is_some() || !end.unfinished.is_empty() || cfg!(windows) && end.stopped;
     let Some(status) = end.status.filter(|_| !is_killed) else { return false };
     // A shell exits with 128 plus the number of the signal that killed its child.
     let child_signal = status.code().filter(|code| (129..160).contains(code)).map(|code| code - 128);

@@ -63,8 +63,9 @@ const SHUTDOWN_SIGNAL_DELAY: Duration = Duration::from_secs(2);
 /// `STDOUT_LEFT_OUT` and `STDERR_LEFT_OUT` are the numbers of omitted bytes, if any. Output that is not UTF-8 is also
 /// included unchanged in `STDOUT_BASE64` and `STDERR_BASE64`.
 ///
-/// Processes that outlive the command are stopped, and named in `PROCESSES_STOPPED` and on standard error. A command
-/// that is stopped fails with what it has printed, without `EXIT` and `SIGNAL`.
+/// Processes that outlive the command get ten seconds to finish their work. Those that remain are stopped, and named in
+/// `PROCESSES_STOPPED` and on standard error. If one was still at work, the run fails. A command that is stopped fails
+/// with what it has printed, without `EXIT` and `SIGNAL`.
 ///
 /// With `setup`, another command runs first, once for all jobs of a run. With `resident` too, the process stays for the
 /// next job. See [`mutirao_wire::setup`]. With `conda`, all of them run in an environment: [`mutirao_wire::conda`].
@@ -288,6 +289,11 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
     {
         return Err(Failure::refused(why).with(outputs.result(None, &end)));
     }
+    if let Some(why) = unfinished_work(&end)
+        && status.is_some_and(|status| status.success())
+    {
+        return Err(Failure::refused(why).with(outputs.result(None, &end)));
+    }
     let failure = match (status, spill_error) {
         (None, _) => {
             // Also send the result as progress, because the master ignores the outcome of an attempt that it has
@@ -308,6 +314,18 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
         (Some(status), None) => exit_failure(status, context),
     };
     Err(failure.with(result))
+}
+
+/// The error message for a command whose background work had to be stopped.
+fn unfinished_work(end: &TreeExit) -> Option<String> {
+    (!end.unfinished.is_empty()).then(|| {
+        format!(
+            "background processes were still running {} s after the command had exited, and were stopped: {}; end the \
+             command with `wait` to let them finish, or stop them in the command",
+            tree::BACKGROUND_WAIT.as_secs(),
+            end.unfinished.join(", ")
+        )
+    })
 }
 
 /// The failure for a command that exited unsuccessfully on its own.
@@ -379,7 +397,7 @@ fn execute(
     if outputs.is_setup {
         outputs.watch_denials(sandbox, &[]);
     }
-    let options = tree_options(sandbox, outputs.context);
+    let options = TreeOptions { awaits_background: true, ..tree_options(sandbox, outputs.context) };
     let workspace = outputs.context.0.workspace.as_ref();
     let checkpoint = workspace.and_then(|it| it.checkpoint.clone()).filter(|_| !outputs.is_setup);
     checkpoint.iter().for_each(|checkpoint| checkpoint.record_other_files());

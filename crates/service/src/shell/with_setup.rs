@@ -221,7 +221,9 @@ impl ShellService {
         let oom = super::overuse::oom_reason(&end, prepared.sandbox());
         hit_oom.set(oom.is_some());
         let missing = prepared.stubs.as_ref().and_then(|stubs| stubs.started().missing);
-        let why = match (super::exceeded_limit(&end, prepared.sandbox(), context).or(oom).or(missing), status) {
+        let unfinished = if status.is_some_and(|it| it.success()) { super::unfinished_work(&end) } else { None };
+        let exceeded = super::exceeded_limit(&end, prepared.sandbox(), context);
+        let why = match (exceeded.or(oom).or(missing).or(unfinished), status) {
             (Some(why), _) => why,
             (None, Some(status)) if status.success() => {
                 match super::denial::explain(end.denied.as_deref(), &end.violations, outputs.is_strict()) {
