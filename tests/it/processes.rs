@@ -214,6 +214,21 @@ fn term_for_lock_run_reaches_everything_below_a_script_and_the_lease_is_held_unt
 }
 
 #[test]
+fn a_failed_command_runs_again_only_with_evidence_against_its_worker_and_the_client_says_so() {
+    let farm = ExecFarm::start();
+    let _others = ["w2", "w3"].map(|name| worker(&farm.master, name, &["--allow-exec", "--slots", "1"]));
+    let runs = farm.site.path("runs");
+    let line = format!("echo $ATTEMPT >> {}; exit 3", runs.display());
+    let (_, errors) = exits(3, &mut farm.command("submit --wait --batch own", &line));
+    assert_eq!(fs::read_to_string(&runs).unwrap(), "1\n", "{errors}");
+
+    let line = "test $ATTEMPT != 1 || no-such-program || exit; echo found";
+    let (printed, errors) = exits(0, &mut farm.command("submit --wait --batch lacking", line));
+    assert_eq!(printed, "found\n");
+    assert!(errors.contains("ran again") && errors.contains("exit status 127"), "{errors}");
+}
+
+#[test]
 fn outputs_that_cannot_be_delivered_are_named_and_keep_no_others_back() {
     let farm = ExecFarm::start();
     let line = "mkdir build empty; echo a > build/a; echo b > b; ln -s ../b link; ln -s b inside";

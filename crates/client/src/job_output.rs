@@ -14,9 +14,10 @@
 //! Each *attempt* of a job prints from the start. Its output is hidden for as long as it repeats what was written.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::mem;
 
+use mutirao_os::PROGRAM;
 use mutirao_wire::{Body, JobOutput, JobView, Json, Stream};
 
 use crate::ask::NodeReply;
@@ -140,10 +141,10 @@ struct Faults {
     missing: u64,
     /// The size of a gap that is still to be marked on standard error.
     unmarked_gap: u64,
-    /// The number of the last replaced attempt with output, and the size of that output.
-    lost_attempt: Option<(u32, u64)>,
-    /// Whether output of an earlier attempt was written that the current one has not repeated.
-    is_mixed: bool,
+    /// The number of the last replaced attempt with output.
+    replaced_attempt: Option<u32>,
+    /// For each of `STREAMS`, whether output of an earlier attempt was written that the current one has not repeated.
+    is_mixed: [bool; 2],
     write_error: Option<io::Error>,
 }
 
@@ -158,6 +159,8 @@ pub struct OutputWriter {
     /// In the order of `STREAMS`, as is `sinks`.
     streams: [StreamState; 2],
     sinks: [Box<dyn Write + Send>; 2],
+    /// Whether standard output is only shown, so that no program mistakes two attempts' output for the job's.
+    is_terminal: bool,
     faults: Faults,
 }
 
@@ -171,8 +174,14 @@ impl OutputWriter {
             interrupted: BTreeMap::new(),
             streams: Default::default(),
             sinks: [Box::new(out), Box::new(err)],
+            is_terminal: false,
             faults: Faults::default(),
         }
+    }
+
+    /// Creates a writer for this process's standard output and standard error.
+    pub fn to_standard_streams(following: Following) -> Self {
+        OutputWriter { is_terminal: io::stdout().is_terminal(), ..Self::new(following, io::stdout(), io::stderr()) }
     }
 
     /// Whether any output has arrived.
@@ -252,7 +261,7 @@ impl OutputWriter {
         self.switch_attempt(chunk.attempt);
         let Some(at) = chunk.at else {
             self.attempt.unplaced_bytes += chunk.data.len() as u64;
-            self.faults.is_mixed |= !self.streams[index(chunk.stream)].accept(&chunk.data);
+            self.faults.is_mixed[index(chunk.stream)] |= !self.streams[index(chunk.stream)].accept(&chunk.data);
             return;
         };
         let begins_here = self.is_joining && self.following == Following::Late;
@@ -288,7 +297,7 @@ impl OutputWriter {
     /// Accepts the bytes at the attempt's offset.
     fn append(&mut self, stream: Stream, data: &[u8]) {
         self.attempt.offset = self.attempt.offset.saturating_add(data.len() as u64);
-        self.faults.is_mixed |= !self.streams[index(stream)].accept(data);
+        self.faults.is_mixed[index(stream)] |= !self.streams[index(stream)].accept(data);
     }
 
     /// The size of the gap between a stream's position and a report, and the report's new bytes. `None` if the report
@@ -333,7 +342,7 @@ impl OutputWriter {
             self.interrupted.insert(old.number, (old.offset, self.streams.each_ref().map(StreamState::position)));
         }
         if old.length() > 0 && self.following != Following::EveryAttempt {
-            self.faults.lost_attempt = Some((old.number, old.length()));
+            self.faults.replaced_attempt = Some(old.number);
         }
         for state in &mut self.streams {
             state.received = 0;
@@ -346,7 +355,7 @@ impl OutputWriter {
         self.attempt.offset = offset;
         for (state, position) in self.streams.iter_mut().zip(positions) {
             // What was written can be compared with this attempt only if it begins with this attempt's output.
-            if self.faults.is_mixed || position > state.length {
+            if self.faults.is_mixed.contains(&true) || position > state.length {
                 state.restart();
                 state.skipped = position;
             } else {
@@ -379,19 +388,25 @@ impl OutputWriter {
         self.give_up_gap();
         self.faults.missing += printed.saturating_sub(self.attempt.length());
         // The last attempt has printed less than an earlier one, so what was written is not its output.
-        for state in self.streams.iter_mut().filter(|state| state.received < state.length) {
-            state.restart();
-            self.faults.is_mixed = true;
+        for (state, is_mixed) in self.streams.iter_mut().zip(&mut self.faults.is_mixed) {
+            if state.received < state.length {
+                state.restart();
+                *is_mixed = true;
+            }
         }
     }
 
     fn problems(&self) -> Vec<String> {
-        let Faults { missing, lost_attempt, is_mixed, write_error, .. } = &self.faults;
+        let Faults { missing, replaced_attempt, is_mixed, write_error, .. } = &self.faults;
         let mut problems = Vec::new();
-        if let (Some((lost, bytes)), true) = (lost_attempt, is_mixed) {
+        // Standard error is a log, in which an earlier attempt's messages do no harm.
+        if let Some(earlier) = replaced_attempt
+            && is_mixed[index(Stream::Out)]
+            && !self.is_terminal
+        {
             problems.push(format!(
-                "attempt {lost} was lost after it had printed {bytes} bytes; those bytes appear before the output of \
-                 attempt {}",
+                "the job ran again, and its standard output begins with different output of attempt {earlier}; \
+                 `{PROGRAM} job show` prints that of attempt {} alone",
                 self.attempt.number
             ));
         }
@@ -485,9 +500,17 @@ mod tests {
         let chunks = [chunk(1, 0, "ax"), chunk(2, 0, "a"), chunk(2, 1, "bcd")];
         let (out, errors) = shown(writer(Following::NewJob), &chunks, 2, 4);
         assert_eq!(out, "axabcd");
-        assert!(errors.starts_with("attempt 1 was lost after it had printed 2 bytes"), "{errors}");
+        assert!(errors.contains("begins with different output of attempt 1"), "{errors}");
         let wanted = shown(writer(Following::EveryAttempt), &[chunk(1, 0, "ab"), chunk(2, 0, "abcd")], 2, 4);
         assert_eq!(wanted, ("ababcd".to_owned(), String::new()), "unless the user has asked for it");
+    }
+
+    #[test]
+    fn an_earlier_attempts_output_is_no_fault_on_standard_error_or_on_a_terminal() {
+        let complaint = JobOutput { stream: Stream::Err, ..chunk(1, 0, "not found") };
+        assert_eq!(shown(writer(Following::NewJob), &[complaint, chunk(2, 0, "ab")], 2, 2).1, "");
+        let terminal = OutputWriter { is_terminal: true, ..writer(Following::NewJob) };
+        assert_eq!(shown(terminal, &[chunk(1, 0, "x"), chunk(2, 0, "ab")], 2, 2), ("xab".to_owned(), String::new()));
     }
 
     #[test]

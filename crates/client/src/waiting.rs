@@ -47,6 +47,20 @@ pub fn record_of(channel: &mut dyn RequestChannel, job: &JobId, mut query: Recor
     page.jobs.into_iter().next()
 }
 
+/// A note for the user if a job has run again because there was evidence against its worker.
+pub fn rerun_note(channel: &mut dyn RequestChannel, job: &JobView) -> Option<String> {
+    if job.attempt <= 1 {
+        return None;
+    }
+    let record = record_of(channel, &job.job_id, RecordsQuery { newest: Some(1), ..RecordsQuery::default() })?;
+    Some(format!(
+        "note: job {} ran again, because its worker may be at fault, and the result is that of its last attempt. It \
+         first failed {}",
+        job.job_id,
+        printable(&record.moved_after?)
+    ))
+}
+
 /// A query for the state of a job, without its output. The node may delay the answer by `wait` until the job ends.
 pub fn status_query(job: JobRef, wait: Option<Duration>) -> Body {
     Body::Result(Box::new(ResultQuery { job, wait, output: Watch::No, cursor: None }))

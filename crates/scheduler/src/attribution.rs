@@ -7,16 +7,21 @@
 //! A failure is *undecided* while it is unknown which of the two caused it. The job keeps the failed attempt's outcome
 //! meanwhile. If no other worker does better, the job finishes with that outcome without running again. After a restart
 //! of this master it is simply rerun.
+//!
+//! A command that has run to its end runs again only if there is evidence against the worker. Either the failure itself
+//! [points to the worker](points_to_worker), or the worker is borrowed, or `worker_health` finds that jobs keep failing
+//! there while they succeed elsewhere.
 
 use std::time::Duration;
 
 use mutirao_queue::queue::{AttemptFailure, FinishResult, Job, JobClassId, Queue, UndecidedFailure};
 use mutirao_state_machine::attempts::PlacementScope;
-use mutirao_state_machine::refusals::last_error;
+use mutirao_state_machine::refusals::{last_error, mentions_gpu};
 use mutirao_state_machine::{JobNumber, LogLevel, Outcome, StateMachine};
 use mutirao_wire::cause::Cause;
+use mutirao_wire::setup::has_answer;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, ServerId};
+use mutirao_wire::{Attempt, Json, ServerId};
 
 use crate::Scheduler;
 use crate::gpus::sites_on;
@@ -24,8 +29,30 @@ use crate::matching::Matcher;
 use crate::worker_health::{FailureKind, FailureSite, Site};
 use crate::workloads::WorkloadStats;
 
-/// A job that fails this quickly on a GPU is retried on another, even if the GPU has worked before.
+/// A job whose failure points to its GPU this quickly is retried on another, even if the GPU has worked before.
 const QUICK_GPU_FAILURE: Duration = Duration::from_secs(60);
+
+/// The exit codes that say that the machine lacks something: `EX_UNAVAILABLE` of `sysexits.h`, and a shell's codes for
+/// a program that it cannot execute, cannot find, or that [`SIGILL`] has killed.
+const EXITS_OF_THE_MACHINE: [i64; 4] = [69, 126, 127, 128 + SIGILL];
+
+/// The signal for an instruction that the processor does not have.
+const SIGILL: i64 = 4;
+
+/// Whether a command's failure is by itself evidence against the place where it ran. `error` is its summary.
+fn points_to_worker(site: &Site, error: &str, result: Option<&Json>) -> bool {
+    // The command has not even started.
+    let Some(result) = result else { return true };
+    let number = |key| result.member(key)?.as_str().parse::<i64>().ok();
+    let is_blamed = match site.gpu {
+        Some(_) => mentions_gpu(error),
+        // A resident process has not reported the error as the job's own. With a GPU, it reports none that way.
+        None => has_answer(result),
+    };
+    is_blamed
+        || number("EXIT").is_some_and(|code| EXITS_OF_THE_MACHINE.contains(&code))
+        || number("SIGNAL") == Some(SIGILL)
+}
 
 /// The other workers that could run the jobs of a class, busy or not.
 #[derive(Clone, Debug, Default)]
@@ -187,14 +214,18 @@ impl Scheduler {
             key.gpu.is_some() && failed_before_on.is_none() && earlier.is_some_and(|it| Site::of_failure(it) == key);
         let may_retry = may_retry || has_returned;
         if may_be_worker_fault && has_others {
-            if key.gpu.is_some() && took < QUICK_GPU_FAILURE && failed_before_on.is_none() && is_compared && may_retry {
+            let is_plain = is_command && !retry && !is_borrowed && !points_to_worker(&key, &error, result.as_ref());
+            let is_quick_on_gpu = key.gpu.is_some() && took < QUICK_GPU_FAILURE && failed_before_on.is_none();
+            if is_quick_on_gpu && !is_plain && is_compared && may_retry {
                 self.constraints.workloads[class].health.doubt(&key);
             }
             self.record_failure(queue, class, site, (FailureKind::Ambiguous, &error), took, now);
             let health = &mut self.constraints.workloads[class].health;
+            health.set_plain(&key, is_plain);
+            let other_jobs = queue.classes().unfinished(class.workload()).saturating_sub(1);
             if health.proven_duration(&key).is_some() {
                 failed_before_on.iter().for_each(|worker| health.retract_failure(worker));
-            } else if is_compared && may_retry {
+            } else if is_compared && may_retry && (!is_plain || health.may_gather_evidence(&key, other_jobs)) {
                 health.mark_undecided(&key);
                 let worker = site.worker.clone();
                 let undecided =
@@ -205,11 +236,13 @@ impl Scheduler {
                     && !has_returned
                     && failed_before_on.is_none_or(|it| it == key || it.worker != key.worker);
                 queue.update_history(number, |history| history.undecided_count += u32::from(is_counted));
+                queue.record_suspicion(number, nth, &site.describe(&error));
                 return retry_in(queue, number, PlacementScope::AfterFailure, site.describe(&error), now);
             }
         }
         // Only a run on a local worker can show whether the sandbox caused the failure.
         if is_borrowed && may_retry && is_command && cause == Cause::Sandboxed && self.can_run_locally(class, others) {
+            queue.record_suspicion(number, nth, &site.describe(&error));
             return retry_in(queue, number, PlacementScope::LocalOnly, site.describe(&error), now);
         }
         let finish = self.finish(queue, attempt, site.worker, outcome, now);

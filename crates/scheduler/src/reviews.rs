@@ -112,8 +112,14 @@ impl Scheduler {
             }
         }
         let is_pending = health.expire_pauses(now);
-        let context =
-            ReviewContext { running, local_workers: &others.sites, may_borrow: others.may_borrow, has_undecided };
+        let has_backlog = queue.ready().backlog(workload.class(PlacementScope::Anywhere)).is_some();
+        let context = ReviewContext {
+            running,
+            local_workers: &others.sites,
+            may_borrow: others.may_borrow,
+            has_undecided,
+            has_backlog,
+        };
         let cleared = health.review(&context, now);
         if !health.accepts_any(&others.sites) {
             for number in queue.ready().most_urgent(local_only, usize::MAX) {

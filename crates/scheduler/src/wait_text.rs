@@ -61,7 +61,9 @@ impl Matcher<'_> {
                 let others = if more > 0 { format!(", and the same goes for {more} more") } else { String::new() };
                 &format!("{start} {name} takes only its owner's jobs now ({why}){others}")
             }
-            AwaitsComparison(failure) => &format!("another worker is to try it, because it has failed {failure}"),
+            AwaitsComparison(failure) => {
+                &format!("another worker is to try it if its own proves faulty; it has failed {failure}")
+            }
             SlowLinks => "the workers on which it would finish soonest are busy, and the others have slow connections",
             GpusInUseByOthers { name, more, is_busy } => {
                 let others = if more > 0 { format!(" and {more} more") } else { String::new() };

@@ -14,6 +14,10 @@
 //!      └────────────────────────────┴── no other worker does better ──> cleared: the jobs were at fault
 //! ```
 //!
+//! A failure is *plain* if nothing about it points to the worker, as with most exit codes. Such a job is never run just
+//! for comparison. It waits while the worker's other jobs may still provide evidence, and is retried only once three in
+//! a row have failed there, and only on a proven worker.
+//!
 //! A worker that cannot start a job at all is *unfit*. It is avoided without any comparison, and is never cleared.
 //!
 //! For jobs that take one GPU, each GPU of a worker goes through these states by itself, and counts as a worker here.
@@ -160,6 +164,8 @@ pub(crate) struct FailureRecord {
     is_suspect: bool,
     /// Whether jobs that failed on this worker may still be waiting for their failures to be attributed.
     has_undecided_jobs: bool,
+    /// Whether the last failure, or one that is still undecided, is plain.
+    is_plain: bool,
     is_cleared: bool,
     /// The end of the worker's backoff. Until then, it gets no job that has already failed to start on any worker.
     pub(crate) paused_until: Option<Time>,
@@ -170,6 +176,23 @@ pub(crate) struct FailureRecord {
     /// Since when a failure on this worker has been waiting for a retry on another, which would show whether the job or
     /// the worker was at fault.
     waiting_since: Option<Time>,
+}
+
+impl FailureRecord {
+    /// Whether the failures are plain, and too few to count against the worker.
+    fn lacks_evidence(&self) -> bool {
+        self.is_plain && self.streak < AVOID_THRESHOLD
+    }
+}
+
+/// Which workers may retry a workload's undecided failures. Those jobs share one ready queue, so the job with the least
+/// evidence decides for all.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum RetryGate {
+    #[default]
+    Open,
+    ProvenOnly,
+    Closed,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -194,6 +217,8 @@ pub(crate) struct ReviewContext<'a> {
     pub(crate) local_workers: &'a [Site],
     pub(crate) may_borrow: bool,
     pub(crate) has_undecided: bool,
+    /// Whether jobs that have not failed are waiting to start.
+    pub(crate) has_backlog: bool,
 }
 
 /// How each worker has fared with the jobs of one workload.
@@ -213,6 +238,8 @@ pub(crate) struct WorkerHealth {
     /// many such retries have failed. Index 0 is for local workers and index 1 for borrowed ones, as in [`MAX_TRIALS`].
     trials: [Vec<Site>; 2],
     failed_trials: [usize; 2],
+    /// Follows from the failure records. It is stored because every placement reads it, and each review renews it.
+    gate: RetryGate,
     /// When the workload's last attempt finished.
     active_at: Time,
 }
@@ -245,7 +272,11 @@ impl WorkerHealth {
             _ if self.is_avoided(worker) => false,
             PlacementScope::Anywhere | PlacementScope::LocalOnly => true,
             PlacementScope::AfterStartFailure => failure.is_none_or(|it| it.paused_until.is_none()),
-            PlacementScope::AfterFailure => self.can_diagnose(worker, is_borrowed),
+            PlacementScope::AfterFailure => match self.gate {
+                RetryGate::Open => self.can_diagnose(worker, is_borrowed),
+                RetryGate::ProvenOnly => self.proven_duration(worker).is_some(),
+                RetryGate::Closed => false,
+            },
         }
     }
 
@@ -352,8 +383,8 @@ impl WorkerHealth {
         if let Some(failure) = &mut record.failure {
             // This success shows that the worker is healthy, so its earlier failures were the jobs' fault. That does
             // not follow if a backoff has ended since, because the worker may have been repaired in the meantime.
-            blames_jobs =
-                std::mem::take(&mut failure.has_undecided_jobs) && (failure.is_avoided || failure.pauses == 0);
+            let may_be_repaired = !failure.is_avoided && failure.pauses > 0 && !failure.lacks_evidence();
+            blames_jobs = std::mem::take(&mut failure.has_undecided_jobs) && !may_be_repaired;
             failure.streak = 0;
             failure.is_avoided = false;
         }
@@ -422,6 +453,24 @@ impl WorkerHealth {
     /// Records that a job has failed on this worker, and that it is not yet known which of the two is at fault.
     pub(crate) fn mark_undecided(&mut self, worker: &Site) {
         self.record_mut(worker).failure.get_or_insert_default().has_undecided_jobs = true;
+        self.renew_gate();
+    }
+
+    /// Records whether the failure that has just been recorded for this worker is plain.
+    pub(crate) fn set_plain(&mut self, worker: &Site, is_plain: bool) {
+        let failure = self.record_mut(worker).failure.get_or_insert_default();
+        failure.is_plain = is_plain || failure.is_plain && failure.has_undecided_jobs;
+    }
+
+    /// Whether enough jobs have failed on this worker to count against it, or would have if `other_jobs` did too.
+    pub(crate) fn may_gather_evidence(&self, worker: &Site, other_jobs: u64) -> bool {
+        self.failure_on(worker).is_some_and(|it| u64::from(it.streak) + other_jobs >= u64::from(AVOID_THRESHOLD))
+    }
+
+    fn renew_gate(&mut self) {
+        let plain = self.failures().filter(|(.., it)| it.has_undecided_jobs && it.is_plain);
+        let gates = plain.map(|(.., it)| if it.lacks_evidence() { RetryGate::Closed } else { RetryGate::ProvenOnly });
+        self.gate = gates.max().unwrap_or_default();
     }
 
     /// Stops counting one failure against this worker. The same job has now also failed on a previously successful
@@ -431,6 +480,7 @@ impl WorkerHealth {
         if let Some(failure) = failure.filter(|it| it.kind == FailureKind::Ambiguous) {
             failure.streak = failure.streak.saturating_sub(1);
             failure.is_avoided &= failure.streak >= AVOID_THRESHOLD;
+            self.renew_gate();
         }
     }
 
@@ -473,7 +523,8 @@ impl WorkerHealth {
             let failure = self.record_mut(worker).failure.get_or_insert_default();
             failure.waiting_since = timeout.and(failure.waiting_since.or(Some(now)));
             if timeout.zip(failure.waiting_since).is_some_and(|(timeout, since)| since + timeout <= now) {
-                failure.is_cleared = true;
+                // Too few failures neither convict nor clear a worker, so they still count if more follow.
+                failure.is_cleared |= !failure.lacks_evidence();
                 failure.has_undecided_jobs = false;
                 failure.is_avoided &= failure.kind != FailureKind::Ambiguous;
                 failure.waiting_since = None;
@@ -485,6 +536,7 @@ impl WorkerHealth {
         if cleared.len() == suspects.len() && !cleared.is_empty() {
             self.failures_mut().filter(|(_, it)| it.is_cleared).for_each(|(_, failure)| failure.streak = 0);
         }
+        self.renew_gate();
         cleared
     }
 
@@ -495,18 +547,31 @@ impl WorkerHealth {
         worker: &Site,
         failure: &FailureRecord,
         longest: Duration,
-        ReviewContext { running, local_workers, may_borrow, .. }: &ReviewContext<'_>,
+        ReviewContext { running, local_workers, may_borrow, has_backlog, .. }: &ReviewContext<'_>,
     ) -> Option<Duration> {
         // This local worker has been running another job for much longer than any failed attempt took, so it is
         // probably healthy. Blame the failed jobs now, because the first success of a long job may be far off.
         if !failure.is_borrowed && running.get(worker).is_some_and(|age| *age > 2 * longest + BUSY_WORKER_TIMEOUT) {
             return Some(Duration::ZERO);
         }
+        // Only further failures on this worker can provide the evidence.
+        if failure.lacks_evidence() {
+            return match (running.contains_key(worker), has_backlog) {
+                _ if failure.is_cleared => Some(Duration::ZERO),
+                (true, _) => None,
+                (false, true) => Some(BUSY_WORKER_TIMEOUT),
+                (false, false) => Some(Duration::ZERO),
+            };
+        }
         let is_proven = |other: &Site| self.proven_duration(other).is_some();
         if running.keys().any(|other| other != worker && (is_proven(other) || !self.is_failing(other))) {
             return None;
         }
-        let candidates = || local_workers.iter().filter(|other| *other != worker && self.can_diagnose(other, false));
+        // An untested worker gets no job with a plain failure, so it can prove itself only with another one.
+        let may_help = |other: &Site| !failure.is_plain || *has_backlog || is_proven(other);
+        let candidates = || {
+            local_workers.iter().filter(|other| *other != worker && self.can_diagnose(other, false) && may_help(other))
+        };
         if candidates().any(|other| failure.is_borrowed || is_proven(other)) {
             return None;
         }
@@ -532,7 +597,8 @@ impl WorkerHealth {
         let has_proven_worker = self.is_batch && self.has_failures && self.has_proven_worker();
         let is_broken = move |record: &WorkerRecord, it: &FailureRecord| match it.kind {
             FailureKind::Ambiguous => {
-                !record.is_proven && !it.is_cleared && (has_proven_worker || record.streak() >= AVOID_THRESHOLD)
+                let has_evidence = has_proven_worker && !it.is_plain || record.streak() >= AVOID_THRESHOLD;
+                !record.is_proven && !it.is_cleared && has_evidence
             }
             FailureKind::Unfit | FailureKind::DiskFull | FailureKind::Setup | FailureKind::Dataset => true,
         };

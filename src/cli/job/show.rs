@@ -1,6 +1,5 @@
 //! `mutirao job show`: shows the status or result of a job.
 
-use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, sleep};
@@ -102,7 +101,7 @@ fn show(args: &ResultArgs, job: &JobRef, started: Instant) -> u8 {
         let style = OutputStyle::for_stdout(args.json);
         return args.inspect.run(args.to.open(), job, args.follow, dir, style);
     }
-    let printed = Arc::new(Mutex::new(OutputWriter::new(Following::Late, io::stdout(), io::stderr())));
+    let printed = Arc::new(Mutex::new(OutputWriter::to_standard_streams(Following::Late)));
     let mut master = args.to.open();
     if args.follow {
         follow_reports(&mut master, job, &printed);
@@ -203,7 +202,7 @@ fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<Out
         }
         return;
     };
-    *lock(printed) = OutputWriter::new(Following::LateWithReports, io::stdout(), io::stderr());
+    *lock(printed) = OutputWriter::to_standard_streams(Following::LateWithReports);
     if let Some(report) = &first.view.result {
         lock(printed).write_report(first.view.attempt, report);
     }

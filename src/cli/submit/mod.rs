@@ -12,7 +12,6 @@ pub(crate) mod project;
 pub(super) mod table_args;
 pub(super) mod work;
 
-use std::io;
 use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -31,7 +30,7 @@ use mutirao_client::files::edits::{EditCandidate, EditTracker};
 use mutirao_client::files::merge::OutputMerge;
 use mutirao_client::files::saved::{OutputKind, SavedOutputs};
 use mutirao_client::job_output::{Following, OutputWriter};
-use mutirao_client::waiting::{JobWaiter, check_no_worker};
+use mutirao_client::waiting::{JobWaiter, check_no_worker, rerun_note};
 use mutirao_conventions::software;
 use mutirao_files::attached::WHOLE_DIRECTORY;
 use mutirao_os::PROGRAM;
@@ -261,7 +260,7 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
     // A preempted job continues from its checkpoint, so the output of each attempt continues that of the one before.
     let is_resumed = draft.options.preemptible && draft.options.checkpoint.is_some();
     let following = if draft.options.retry_on_exit || is_resumed { Following::EveryAttempt } else { Following::NewJob };
-    let mut printed = OutputWriter::new(following, io::stdout(), io::stderr());
+    let mut printed = OutputWriter::to_standard_streams(following);
     if args.cancel_on_interrupt {
         let watched = interruption::cancel_on_interrupt(
             master.duplicate(),
@@ -297,6 +296,12 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
         printed.fetch_rest(&master, reply);
     }
     let errors = printed.finish(outcome.as_ref().ok());
+    if let Ok(reply) = &outcome
+        && let Body::JobAnswer(answer) = &reply.message.body
+        && let Some(note) = rerun_note(&mut master, &answer.job)
+    {
+        eprintln!("{note}");
+    }
     let edits = if among_inputs.is_empty() && merge.is_none() {
         None
     } else {

@@ -10,6 +10,7 @@ use mutirao_wire::{Body, JobId, JobRef, JobStatus, JobView, WhyAnswer, WhyQuery}
 use super::EngineEvent;
 use super::exchange::PipelinedRequests;
 use crate::question::question;
+use crate::waiting::rerun_note;
 
 /// The minimum interval between queries, except for the final one.
 const QUERY_INTERVAL: Duration = Duration::from_secs(5);
@@ -25,6 +26,9 @@ const SIGNS_OF_MISSING: [&str; 8] =
 pub(crate) struct FailingWorkers {
     /// The job to ask about next.
     job: Option<JobId>,
+    /// A job with several attempts, which serves as the example if no worker can be named.
+    retried: Option<JobView>,
+    has_reported_rerun: bool,
     queried_at: Option<Instant>,
     /// The workers that were already reported.
     reported: BTreeSet<String>,
@@ -35,6 +39,9 @@ impl FailingWorkers {
     pub(crate) fn on_job_ended(&mut self, job: &JobView) {
         if job.attempt > 1 || job.status == JobStatus::Nok {
             self.job = Some(job.job_id.clone());
+        }
+        if job.attempt > 1 && !self.has_reported_rerun {
+            self.retried.get_or_insert_with(|| job.clone());
         }
     }
 
@@ -54,6 +61,13 @@ impl FailingWorkers {
             if SIGNS_OF_MISSING.iter().any(|sign| note.to_lowercase().contains(sign)) {
                 note += &format!(". {SEND_ADVICE}");
             }
+            (exchange.show)(EngineEvent::Explanation(&note));
+        }
+        if let Some(job) = self.retried.take()
+            && self.reported.is_empty()
+            && let Some(note) = rerun_note(&mut exchange.client.duplicate(), &job)
+        {
+            self.has_reported_rerun = true;
             (exchange.show)(EngineEvent::Explanation(&note));
         }
     }

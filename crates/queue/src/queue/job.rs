@@ -124,6 +124,8 @@ pub(super) struct JobExtras {
     has_setup: bool,
     /// For a finished job, why its second-to-last attempt failed.
     earlier_failure: Option<Box<str>>,
+    /// The first attempt whose worker was suspected of its failure, with that worker and the error. Not persisted.
+    pub(super) suspicion: Option<Box<(u32, String)>>,
     /// For a finished job, the cause code of its reason.
     cause: Cause,
     /// For a finished job, whether another master finished it, and therefore accounts for its usage.
@@ -297,10 +299,10 @@ impl Job {
             _ => 0,
         };
         let progress = |extras: &JobExtras| extras.progress.as_ref().map_or(0, |(_, result)| result.as_str().len());
-        let extras = self
-            .extras
-            .as_ref()
-            .map_or(0, |extras| size_of::<JobExtras>() + text(&extras.earlier_failure) + progress(extras));
+        let extras = self.extras.as_ref().map_or(0, |extras| {
+            let suspicion = extras.suspicion.as_ref().map_or(0, |it| it.1.len());
+            size_of::<JobExtras>() + text(&extras.earlier_failure) + suspicion + progress(extras)
+        });
         let row = self.options().and_then(|options| options.row.as_ref()).map_or(0, |row| row.as_str().len());
         let key = self.key.as_ref().map_or(0, |key| key.len());
         let params = self.params.as_ref().map_or("null", Json::as_str).len();

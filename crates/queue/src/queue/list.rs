@@ -96,6 +96,7 @@ impl QueueReport<'_> {
                     cpu: usage.map(|usage| usage.cpu),
                     peak_memory: usage.map(|usage| usage.peak_memory),
                     past: self.describe_wait(number, now),
+                    moved_after: job.moved_after().map(str::to_owned),
                     traffic: self.transfer_progress(number, now),
                     codes: if view.reason.is_some() { self.cause(number).into() } else { Default::default() },
                     view,

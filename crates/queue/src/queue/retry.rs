@@ -125,6 +125,7 @@ impl Queue {
             extras.stored.first_attempt = revision.first_attempt;
             extras.is_revision_unstored = is_durable;
             extras.retry_history = None;
+            extras.suspicion = None;
             extras.stored.cut_short = None;
         });
         self.classes.release(before, &mut self.events);

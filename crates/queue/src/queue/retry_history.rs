@@ -10,7 +10,7 @@ use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::timeline::AttemptState;
-use mutirao_wire::{JobStatus, Json, ServerId};
+use mutirao_wire::{JobStatus, Json, ServerId, abridge};
 
 use super::SchedulingEvent;
 use super::job::{FinalState, Job, JobState, truncate_reason};
@@ -70,6 +70,12 @@ impl Job {
         self.retry_history()?.oom_retry
     }
 
+    /// Where and how the job failed, if it has run again because its worker was suspected.
+    pub(super) fn moved_after(&self) -> Option<&str> {
+        let (attempt, failure) = self.extras.as_ref()?.suspicion.as_deref()?;
+        (*attempt < self.attempt).then_some(failure.as_str())
+    }
+
     /// The failure of the job's latest attempt, if it has not been attributed yet.
     pub fn undecided(&self) -> Option<&UndecidedFailure> {
         self.retry_history()?.undecided.as_ref().filter(|failure| failure.attempt == self.attempt)
@@ -90,6 +96,13 @@ impl Queue {
         });
     }
 
+    /// Records that attempt `nth` may be repeated because of its worker, so that the job's user can be told.
+    pub fn record_suspicion(&mut self, number: JobNumber, nth: u32, failure: &str) {
+        self.table.change(number, |job| {
+            job.extras.get_or_insert_default().suspicion.get_or_insert_with(|| Box::new((nth, abridge(failure, 300))));
+        });
+    }
+
     /// Marks a waiting job's undecided attempt as running again, so that the job can finish with that attempt's
     /// failure. Returns the outcome with which the caller must finish it.
     pub fn resume_undecided(&mut self, number: JobNumber, now: Time) -> Option<Outcome> {
@@ -99,7 +112,9 @@ impl Queue {
             // With this flag set, `resume` below makes the attempt count towards the attempt limit again.
             job.is_unconfirmed = true;
             job.failure_reason = None;
-            job.extras.as_mut()?.progress.take().map(|(_, result)| result)
+            let extras = job.extras.as_mut()?;
+            extras.suspicion.take_if(|it| it.0 == attempt);
+            extras.progress.take().map(|(_, result)| result)
         })?;
         self.report_gap(number, &worker, now);
         self.resume(number, attempt, &worker, now);

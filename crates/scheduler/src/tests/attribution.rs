@@ -11,6 +11,7 @@ const STEP: Duration = Duration::from_millis(50);
 enum CommandOutcome {
     Ok,
     Fails,
+    NotFound,
     DiskFull,
     SetupFails,
     Raises,
@@ -44,6 +45,9 @@ impl PlacementBench {
                 CommandOutcome::Ok => (20, json!({"STATUS": "OK"})),
                 CommandOutcome::Fails => {
                     (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": "exit code 1", "RESULT": printed}))
+                }
+                CommandOutcome::NotFound => {
+                    (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": "exit code 127", "RESULT": {"EXIT": 127}}))
                 }
                 CommandOutcome::DiskFull => {
                     (1, json!({"STATUS": "NOK", "RETRY": true, "DETAIL": "x", "CAUSE": "DISK_FULL"}))
@@ -138,14 +142,33 @@ fn one_healthy_worker_among_many_broken_ones_does_the_whole_batch() {
 }
 
 #[test]
-fn a_batch_that_fails_everywhere_ends_quickly_and_few_jobs_start_twice() {
-    for (workers, jobs) in [(1, 50), (2, 1), (2, 100), (20, 3), (20, 1000)] {
+fn a_batch_that_fails_everywhere_ends_quickly_and_no_job_starts_twice() {
+    for (workers, jobs) in [(1, 50), (2, 1), (3, 1), (2, 100), (20, 3), (20, 1000)] {
         let mut bench = PlacementBench::new(workers, |_, _| CommandOutcome::Fails);
         bench.submit("py", jobs, 3);
         assert_eq!(bench.run(2), (0, jobs), "{workers} workers");
-        assert!(bench.starts.len() as u64 <= jobs + 2, "{} starts of {jobs} jobs", bench.starts.len());
+        assert_eq!(bench.starts.len() as u64, jobs, "{workers} workers");
         assert_eq!(bench.failing(), [""; 0]);
     }
+}
+
+#[test]
+fn one_or_two_failures_are_no_evidence_even_if_other_jobs_succeed_elsewhere() {
+    for jobs in [2, 3, 6, 30] {
+        let mut bench = PlacementBench::new(3, |_, key| {
+            if ["py0", "py1"].contains(&key) { CommandOutcome::Fails } else { CommandOutcome::Ok }
+        });
+        bench.submit("py", jobs, 3);
+        assert_eq!((bench.run(7), bench.starts.len() as u64), ((jobs - 2, 2), jobs));
+        assert_eq!(bench.failing(), [""; 0]);
+    }
+}
+
+#[test]
+fn a_program_that_is_not_found_is_looked_for_on_at_most_two_more_workers() {
+    let mut bench = PlacementBench::new(5, |_, _| CommandOutcome::NotFound);
+    bench.submit("py", 1, 3);
+    assert_eq!((bench.run(2), bench.starts.len()), ((0, 1), 3));
 }
 
 #[test]

@@ -77,6 +77,8 @@ declare! {
         pub peak_memory: Option<u64> = "PEAK_MEMORY",
         /// `PAST`: how long and why the job waited, and why an earlier attempt failed.
         pub past: Option<String> = "PAST" as MessageText<600>,
+        /// `MOVED_AFTER`: where and how the job failed, if it ran again because there was evidence against that worker.
+        pub moved_after: Option<String> = "MOVED_AFTER" as MessageText<600>,
         /// The cause codes for the job's `REASON`, as the master sent them.
         pub codes: CauseCodes = "" as Flat,
         /// The job's current file transfers.
@@ -204,9 +206,11 @@ impl JobRecord {
                 + it.options.checkpoint.as_ref().map_or(0, |path| 2 * path.len())
                 + length(&it.view.result)
                 + it.view.reason.as_ref().map_or(0, |text| 6 * text.len())
+                + it.moved_after.as_ref().map_or(0, |text| 6 * text.len())
         };
         if size(self) + RESERVE > MAX_LINE_BYTES {
             self.view.reason = self.view.reason.as_deref().map(|reason| quote(reason, 100));
+            self.moved_after = self.moved_after.as_deref().map(|failure| quote(failure, 30));
         }
         if size(self) + RESERVE > MAX_LINE_BYTES {
             self.result_omitted = self.view.result.take().is_some();
