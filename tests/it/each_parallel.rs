@@ -19,6 +19,11 @@ const FILES: [(&str, &str); 5] = [
 const EQUAL: &str = r#"P sort -k 1 -o {.}.sorted {} ::: *.txt
 P -j 4 wc -l {} '>' {#}.count < list
 P du -h ::: a.txt
+P echo -j 2 --dry-run ::: a
+P sort -k 1 < list
+P gzip -n -k ::: a.txt; gzip -d < a.txt.gz; rm a.txt.gz
+P gzip -k ::: a.txt; rm a.txt.gz
+P 'echo {}' --fast ::: a
 P ls ::: -a -r
 P ::: 'echo a' 'echo b'
 P ::: echo 'ls -d' ::: a.txt list
@@ -49,11 +54,12 @@ P -j -1 --retries 3 'echo >> {}; test $(wc -l < {}) = 3' ::: tries
 P -j1 --halt now,fail=1 exit ::: 0 3"#;
 
 /// Command lines on which the two programs differ, each with part of the message that explains the difference.
-const DIFFERENT: [(&str, &str); 10] = [
+const DIFFERENT: &[(&str, &str)] = &[
     ("P echo {.} ::: .rc", ".profile"),
     ("touch 1..3; P echo ::: 1..3", "./1..3"),
     (r#"P 'sh -c "printf %s, {}"' ::: 'a b'"#, "second shell"),
-    ("P echo -j 2 ::: a", "reads `-j 2` as its own option"),
+    ("P 'echo {} old' --dry-run ::: a", "into the quotes"),
+    ("P echo ::: -k", "put -- before the command"),
     ("P echo x < 'b c.txt'", "blank lines"),
     (r#"P echo x ::: "$(cat list)""#, "line breaks"),
     ("P --results out echo ::: a; ls out", "DIR/JOB_ID/stdout"),
@@ -102,7 +108,7 @@ fn everyday_lines_do_the_same_or_say_why_not() {
         assert_eq!(ours, run(&fixture, "parallel", line).0, "{line}: {output}");
         assert!(!output.contains("warning") && !output.contains("--input"), "{line}: {output}");
     }
-    for (line, message) in DIFFERENT {
+    for &(line, message) in DIFFERENT {
         let (ours, output) = run(&fixture, r#""$0" each"#, line);
         assert_ne!(ours, run(&fixture, "parallel", line).0, "{line}");
         assert_contains(&output, message);

@@ -1,8 +1,8 @@
 //! Splits the arguments of `mutirao each` into its own options, the command and the input lists, before they are passed
 //! to clap.
 //!
-//! As in GNU parallel, options end where the command starts, and the command extends to the first input list. However,
-//! options are also accepted on either side of a single-argument command, with a warning if that is ambiguous.
+//! As in GNU parallel, options end where the command starts, and the command extends to the first input list. Unlike
+//! there, our options may also follow the values of a list. Where the user may mean either, the line is refused.
 
 use std::ffi::{OsStr, OsString};
 
@@ -13,7 +13,7 @@ use mutirao_os::PROGRAM;
 use super::parallel;
 use crate::cli::submit::project::{DIRECTORY_TIP, is_directory};
 
-/// The options that are passed on if they come after the command, as in `julia --project`.
+/// The options that are inputs at the start of a list, as in `julia ::: --project`.
 const PASSED_ON_OPTIONS: [&str; 3] = ["project", "neighbours", "discard"];
 
 /// The arguments after `each`.
@@ -28,8 +28,8 @@ pub(crate) struct EachArgv {
 }
 
 impl EachArgv {
-    /// Splits the arguments, using the option definitions in `each`. Fails on an unsupported GNU parallel option; all
-    /// other errors are left to clap.
+    /// Splits the arguments, using the option definitions in `each`. Fails on an unsupported GNU parallel option, and
+    /// on an option whose place is ambiguous; all other errors are left to clap.
     pub(crate) fn split(mut rest: &[OsString], each: &Command) -> Result<EachArgv, String> {
         let all = Vec::from_iter(each.get_arguments());
         let is_own = |arg: &&Arg| {
@@ -45,15 +45,12 @@ impl EachArgv {
         let (command, lists) = rest.split_at(end);
         match command {
             [] => {}
-            [first, tail @ ..] if !words.is_literal && is_followed_by_options(first, tail, &own) => {
-                let stray = words.take_options(tail, &all)?;
-                words.operands.push(first.clone());
-                words.operands.extend_from_slice(stray);
-                words.warn(
-                    &tail[..tail.len() - stray.len()],
-                    "pass it to the command",
-                    "put the whole command in quotes",
-                );
+            [first, next, ..] if !words.is_literal && is_line(first) && option_word_count(next, &all).is_some() => {
+                return Err(format!(
+                    "`{}` follows a command in quotes; move it before the command if it is an option of `{PROGRAM} \
+                     each`, or into the quotes if it is the command's",
+                    next.display()
+                ));
             }
             _ => words.operands.push(command.join(OsStr::new(" "))),
         }
@@ -99,8 +96,12 @@ impl EachArgv {
             let is_trailing = has_plain_value && bytes.starts_with(b"--");
             follows_option = !self.is_literal && !is_number && (is_trailing || option_word_count(word, own).is_some());
             if follows_option {
-                if !is_trailing && word != "--" {
-                    self.warn(&rest[..1], "use it as an input", "put -- before the command");
+                if !has_plain_value && word != "--" {
+                    return Err(format!(
+                        "`{}` could be an input or an option of `{PROGRAM} each`; put -- before the command if it is \
+                         an input, and otherwise move it there",
+                        word.display()
+                    ));
                 }
                 rest = self.take_option(rest, all)?;
             } else {
@@ -111,40 +112,15 @@ impl EachArgv {
         }
         Ok(())
     }
-
-    fn warn(&mut self, option: &[OsString], theirs: &str, fix: &str) {
-        self.warnings.push(format!(
-            "`{PROGRAM} each` reads `{}` as its own option, whereas GNU parallel would {theirs}. If you meant \
-             that, {fix}; otherwise move the option before the command",
-            option.join(OsStr::new(" ")).display()
-        ));
-    }
 }
 
 fn looks_like_option(word: &OsStr) -> bool {
     matches!(word.as_encoded_bytes(), [b'-', _, ..])
 }
 
-/// Whether `first` is the whole command, so that the words in `tail` are options of `mutirao each` rather than
-/// arguments of the command.
-fn is_followed_by_options(first: &OsStr, mut tail: &[OsString], own: &[&Arg]) -> bool {
-    let Some(next) = tail.first().filter(|next| looks_like_option(next)) else { return false };
-    let first = first.to_string_lossy();
-    if first.contains(char::is_whitespace) {
-        // `first` is a quoted command. If it has a placeholder, it is probably complete, so treat even an unknown
-        // `--word` after it as our option. The parser then reports a misspelling instead of passing it to the command.
-        let may_be_misspelt = first.contains('{') && next.as_encoded_bytes().starts_with(b"--");
-        return may_be_misspelt || option_word_count(next, own).is_some();
-    }
-    while let Some(word) = tail.first() {
-        // In `du -h`, the `-h` belongs to the command and is not a request for help.
-        if word == "-h" || (word == "--" && tail.len() > 1) {
-            return false;
-        }
-        let Some(rest) = option_word_count(word, own).and_then(|length| tail.get(length..)) else { return false };
-        tail = rest;
-    }
-    true
+/// Whether a word is a command line that was typed in quotes, rather than the name of a program.
+fn is_line(word: &OsStr) -> bool {
+    word.as_encoded_bytes().iter().any(|byte| byte.is_ascii_whitespace() || b";|&<>".contains(byte))
 }
 
 /// The number of words in the option that starts with `word`. `None` if it is not one of the `known` options.
@@ -175,34 +151,57 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn options_end_at_the_command_unless_earlier_releases_accepted_them_there() {
+    /// An underscore stands for a space within an argument.
+    fn words(line: &str) -> Vec<OsString> {
+        line.split(' ').map(|word| OsString::from(word.replace('_', " "))).collect()
+    }
+
+    fn split(line: &str) -> Result<Vec<OsString>, String> {
         let tree = crate::cli::command(ProgramName::Node);
-        // An underscore stands for a space within an argument.
-        for (line, expected, warnings) in [
-            ("-kj 2 gzip -9 -k ::: a", "-kj 2 -- gzip_-9_-k ::: a", 0),
-            ("-P2 --batch=b sort -k 2", "-P2 --batch=b -- sort_-k_2", 0),
-            ("ls -a :::: list", "-- ls_-a :::: list", 0),
-            ("head_{} -n 3", "-- head_{}_-n_3", 0),
-            ("--project julia --project=. ::: a", "--project -- julia_--project=. ::: a", 0),
-            ("du -h", "-- du_-h", 0),
-            ("make -j ::: a", "-- make_-j ::: a", 0),
-            ("rm -- {}", "-- rm_--_{}", 0),
-            ("sh_fit --rate {}", "-- sh_fit_--rate_{}", 0),
-            ("-- gzip -k ::: -k", "-- gzip_-k ::: -k", 0),
-            ("cc ::: -O2 --fast ::: -0 -a", "-- cc ::: -O2 --fast ::: -0 -a", 0),
-            ("echo ::: -0.5 ::: -1..0 --batch b -- ::: -k", "--batch b -- echo ::: -0.5 ::: -1..0 ::: -k", 0),
-            ("rm ::: a --dry-rn", "--dry-rn -- rm ::: a", 0),
-            ("rm_{} --dry-rn ::: a", "--dry-rn -- rm_{} ::: a", 1),
-            ("gzip -k ::: a", "-k -- gzip ::: a", 1),
-            ("echo -0 --timeout 5 --token-file t", "-0 --timeout 5 --token-file t -- echo", 1),
-            ("echo -- ::: -k", "-- echo ::: -k", 1),
-            ("ls ::: -l -k", "-k -- ls ::: -l", 1),
+        EachArgv::split(&words(line), tree.find_subcommand("each").unwrap()).map(EachArgv::into_arguments)
+    }
+
+    #[test]
+    fn everything_between_the_command_and_the_first_list_belongs_to_the_command() {
+        for (line, expected) in [
+            ("-kj 2 gzip -9 -k ::: a", "-kj 2 -- gzip_-9_-k ::: a"),
+            ("gzip -k ::: a", "-- gzip_-k ::: a"),
+            ("rsync --dry-run ::: a", "-- rsync_--dry-run ::: a"),
+            ("echo -0 --timeout 5", "-- echo_-0_--timeout_5"),
+            ("-P2 --batch=b sort -k 2", "-P2 --batch=b -- sort_-k_2"),
+            ("ls -a :::: list", "-- ls_-a :::: list"),
+            ("--project julia --project=. ::: a", "--project -- julia_--project=. ::: a"),
+            ("du -h", "-- du_-h"),
+            ("make -j ::: a", "-- make_-j ::: a"),
+            ("rm -- {}", "-- rm_--_{}"),
+            ("sh_fit --rate {}", "-- sh_fit_--rate_{}"),
+            ("sh_fit_{} --fast ::: a", "-- sh_fit_{}_--fast ::: a"),
+            ("-- head_{} -n 3", "-- head_{}_-n_3"),
         ] {
-            let split = |line: &str| Vec::from_iter(line.split(' ').map(|word| OsString::from(word.replace('_', " "))));
-            let words = EachArgv::split(&split(line), tree.find_subcommand("each").unwrap()).unwrap();
-            assert_eq!(words.warnings.len(), warnings, "{line}");
-            assert_eq!(words.into_arguments(), split(expected), "{line}");
+            assert_eq!(split(line), Ok(words(expected)), "{line}");
+        }
+    }
+
+    #[test]
+    fn options_may_follow_the_values_of_a_list() {
+        for (line, expected) in [
+            ("echo ::: a -k", "-k -- echo ::: a"),
+            ("rm ::: a --dry-rn", "--dry-rn -- rm ::: a"),
+            ("-- gzip -k ::: -k", "-- gzip_-k ::: -k"),
+            ("cc ::: -O2 --fast ::: -0 -a", "-- cc ::: -O2 --fast ::: -0 -a"),
+            ("echo ::: -0.5 ::: -1..0 --batch b -- ::: -k", "--batch b -- echo ::: -0.5 ::: -1..0 ::: -k"),
+        ] {
+            assert_eq!(split(line), Ok(words(expected)), "{line}");
+        }
+    }
+
+    #[test]
+    fn an_option_that_could_be_meant_either_way_is_refused() {
+        for line in ["mv_{}_old --dry-run ::: a", "cat>{} -k", "head_{} -n 3", "sh_fit --project ::: a"] {
+            assert!(split(line).unwrap_err().contains("into the quotes"), "{line}");
+        }
+        for line in ["ls ::: -l -k", "echo ::: a ::: --dry-run"] {
+            assert!(split(line).unwrap_err().contains("put -- before the command"), "{line}");
         }
     }
 }
