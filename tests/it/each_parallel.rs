@@ -24,6 +24,7 @@ P sort -k 1 < list
 P gzip -n -k ::: a.txt; gzip -d < a.txt.gz; rm a.txt.gz
 P gzip -k ::: a.txt; rm a.txt.gz
 P 'echo {}' --fast ::: a
+P 'echo {} > out$PARALLEL_SEQ' ::: a b c
 P ls ::: -a -r
 P ::: 'echo a' 'echo b'
 P ::: echo 'ls -d' ::: a.txt list
@@ -63,7 +64,10 @@ const DIFFERENT: &[(&str, &str)] = &[
     ("P echo x < 'b c.txt'", "blank lines"),
     (r#"P echo x ::: "$(cat list)""#, "line breaks"),
     ("P --results out echo ::: a; ls out", "DIR/JOB_ID/stdout"),
-    ("P 'echo $PARALLEL_SEQ' ::: a", "use {#}"),
+    ("P echo {%} ::: a", r"write \{%}"),
+    ("P echo {} {2} ::: a", r"write \{2}"),
+    ("P 'echo $PARALLEL_JOBSLOT' ::: a", "{#} is unique"),
+    ("P echo ::: 0.1..0.5", "`seq`"),
     ("P -N2 echo {}.out ::: a b", "use {1}, {2}"),
     ("P --pipe wc -l < list", "`split`"),
 ];

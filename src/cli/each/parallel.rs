@@ -141,12 +141,6 @@ pub(super) fn translate(args: &mut EachArgs) {
              limits how many start at once"
         );
     }
-    let line = args.inputs.command.as_slice();
-    for (variable, advice) in [("PARALLEL_SEQ", "use {#}"), ("PARALLEL_JOBSLOT", "--needs gpu=1 assigns a GPU")] {
-        if mutirao_wire::shell::may_use_variable(line, variable) {
-            eprintln!("warning: only GNU parallel sets ${variable}; {advice}");
-        }
-    }
 }
 
 impl ParallelArgs {

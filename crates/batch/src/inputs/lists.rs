@@ -37,8 +37,9 @@ impl ValueListItem {
             return Ok(ValueListItem::Word(word.to_vec()));
         }
         if numbers.iter().any(|number| number.contains('.')) {
-            warnings.push(format!("{text} is one input, because a range needs whole numbers; use `seq` for fractions"));
-            return Ok(ValueListItem::Word(word.to_vec()));
+            return Err(format!(
+                "the range {text} needs whole numbers; list fractions with `seq`, or pass that text on standard input"
+            ));
         }
         let parse = |number: &str| {
             number
@@ -260,7 +261,7 @@ mod tests {
     fn ranges_count_as_in_bash() {
         assert_eq!(first("::: 08..10 2..-1 0..0"), "08 09 10 2 1 0 -1 0");
         assert_eq!(first("::: 0..10..4 9..1..-5 -01..1"), "0 4 8 9 4 -01 000 001");
-        assert_eq!(first("::: ../a v1..v2 1.. 0.1..0.3 1e1..2 1...3"), "../a v1..v2 1.. 0.1..0.3 1e1..2 1...3");
+        assert_eq!(first("::: ../a v1..v2 1.. 1e1..2"), "../a v1..v2 1.. 1e1..2");
     }
 
     #[test]
@@ -277,6 +278,8 @@ mod tests {
             ("::: a ::::", "expected a file"),
             ("::: a :::: missing", "missing: "),
             ("::: 1..5..0", "step"),
+            ("::: 0.1..0.3", "`seq`"),
+            ("::: 1...3", "whole numbers"),
             ("::: 1..99999999999999999999", "large"),
         ] {
             assert!(open(words).unwrap_err().contains(cause), "{words}");

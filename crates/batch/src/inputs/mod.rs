@@ -15,12 +15,13 @@ mod text_lines;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read, Seek};
-use std::iter;
 use std::path::Path;
+use std::{iter, slice};
 
 pub use layout::{ColumnSeparator, InputLayout};
 pub use lists::{FILES, is_separator};
 pub use mutirao_wire::shell::Shell;
+use mutirao_wire::shell::may_use_variable;
 use mutirao_wire::text::{not_utf8, one_line};
 use mutirao_wire::{InvalidInput, Json};
 pub use template::{CommandText, PathTemplate, bash_warning};
@@ -28,7 +29,7 @@ pub use template::{CommandText, PathTemplate, bash_warning};
 use self::commands::CommandInputs;
 use self::lists::Combinations;
 use self::rows::CsvRows;
-use self::template::{CommandTemplate, InputKind};
+use self::template::{CommandTemplate, InputKind, SLOT_ADVICE};
 
 /// The most inputs that the lists after `:::` may give. More are almost certainly a mistyped range.
 const MAX_LISTED_INPUTS: u64 = 1_000_000_000;
@@ -57,6 +58,7 @@ pub struct EachInputs {
     values: LazyItems<InputValues>,
     names: Vec<String>,
     origin: InputKind,
+    shell: Shell,
     template: CommandTemplate,
     commands: Option<CommandInputs>,
     /// Whether a job with several values is an error, because GNU parallel would repeat a word such as `{}.out` for
@@ -76,9 +78,6 @@ impl EachInputs {
         values: impl Iterator<Item = Result<InputValues, String>> + Send + 'static,
     ) -> Result<EachInputs, InvalidInput> {
         let template = CommandTemplate::new(command, origin, &names)?;
-        for warning in &template.warnings {
-            warn(warning);
-        }
         if let Some(warning) = bash_warning(command.line).filter(|_| command.shell == Shell::Sh) {
             warn(&warning);
         }
@@ -87,6 +86,7 @@ impl EachInputs {
             values: Box::new(values),
             names,
             origin,
+            shell: command.shell,
             template,
             commands,
             takes_one_value: false,
@@ -235,6 +235,7 @@ impl EachInputs {
             }
             None => self.template.fill(number, &values),
         };
+        let line = line.and_then(|line| with_parallel_variables(line, number, self.shell));
         let line = line.map_err(|what| format!("input {number}: {what}"))?;
         if let Some(warning) = self.template.parallel_warning(&values).filter(|it| !self.differences.contains(it)) {
             self.differences.push(warning);
@@ -261,6 +262,23 @@ impl Iterator for EachInputs {
             self.values = Box::new(iter::empty());
         }
         Some(input)
+    }
+}
+
+/// Sets GNU parallel's `PARALLEL_SEQ` in a line that names it, and refuses a line that reads `PARALLEL_JOBSLOT`. Other
+/// lines do not get the variable, because an update would then rerun every job whose position has changed.
+fn with_parallel_variables(line: String, number: u64, shell: Shell) -> Result<String, String> {
+    if !line.contains("PARALLEL_") {
+        return Ok(line);
+    }
+    let reads = |name| may_use_variable(slice::from_ref(&line), name);
+    if reads("PARALLEL_JOBSLOT") {
+        return Err(format!("only GNU parallel sets $PARALLEL_JOBSLOT; {SLOT_ADVICE}"));
+    }
+    match shell {
+        Shell::Cmd if reads("PARALLEL_SEQ") => Err("cmd.exe does not get PARALLEL_SEQ; use {#}".to_owned()),
+        Shell::Sh | Shell::Bash if line.contains("PARALLEL_SEQ") => Ok(format!("export PARALLEL_SEQ={number}; {line}")),
+        _ => Ok(line),
     }
 }
 
@@ -369,7 +387,17 @@ mod tests {
             );
         }
         std::fs::write(&file, "#id,key\n1,name\n").unwrap();
-        assert_eq!(lines(EachInputs::table(sh("jq '{name}' {1}"), file.path())), ["jq '{name}' 1"]);
+        let error = EachInputs::table(sh("jq '{name}' {1}"), file.path()).err().unwrap().to_string();
+        assert!(error.contains("names the columns #id, key"), "{error}");
+        assert_eq!(lines(EachInputs::table(sh(r"jq '\{name}' {1}"), file.path())), ["jq '{name}' 1"]);
+    }
+
+    #[test]
+    fn a_variable_of_gnu_parallel_is_set_or_refused() {
+        let of = |command, text: &'static str| lines(EachInputs::lines(sh(command), text.as_bytes(), true));
+        assert_eq!(of("cp {} out$PARALLEL_SEQ", "a\nb")[1], "export PARALLEL_SEQ=2; cp b out$PARALLEL_SEQ");
+        assert_eq!(of("", "ls\nprintenv PARALLEL_SEQ"), ["ls", "export PARALLEL_SEQ=2; printenv PARALLEL_SEQ"]);
+        assert!(of("echo ${PARALLEL_JOBSLOT}", "a")[0].contains("{#} is unique"));
     }
 
     #[test]

@@ -20,6 +20,9 @@ const PARTS: [&str; 5] = ["", ".", "/", "/.", "//"];
 /// GNU parallel's placeholders that are not supported here.
 const UNSUPPORTED: [&str; 12] = ["%", "##", "0#", "0%", "..", "...", "/..", "/...", "+/", "+.", "+..", "+..."];
 
+/// What to use in place of GNU parallel's job slot, which has no meaning across machines.
+pub(super) const SLOT_ADVICE: &str = "{#} is unique to each job, and --needs gpu=1 assigns a GPU";
+
 /// Constructs in which bash may evaluate text as an expression, where `a[$(...)]` runs a command.
 const EVALUATING: [&str; 10] = ["((", "[[", "$[", "${", "]=", "let ", "declare ", "typeset ", "local ", "-v "];
 
@@ -82,14 +85,12 @@ pub(super) struct CommandTemplate {
     is_inline: bool,
     start: String,
     substitutions: Vec<Substitution>,
-    /// Warnings about text that looks like a placeholder but is not one.
-    pub(super) warnings: Vec<String>,
 }
 
 impl CommandTemplate {
     /// Parses the placeholders in a command. `names` are the names of the lists or columns. If the command has no
-    /// placeholders, the values are appended as arguments. Fails if the command clearly refers to a column that the
-    /// table lacks.
+    /// placeholders, the values are appended as arguments. Fails if the command has a placeholder that would
+    /// not be replaced.
     pub(super) fn new(
         command: CommandText<'_>,
         origin: InputKind,
@@ -97,7 +98,6 @@ impl CommandTemplate {
     ) -> Result<CommandTemplate, String> {
         let CommandText { line: command, shell } = command;
         let escape = shell.escape();
-        let mut warnings = Vec::new();
         let mut edits = Vec::new();
         let mut reader = ShellLexer::new(command, shell);
         while let Some((before, rest)) = reader.peek() {
@@ -105,22 +105,26 @@ impl CommandTemplate {
             let within = reader.context();
             if let Some(name) = braced(before, rest) {
                 let has_backslash = (at - before.trim_end_matches(escape).len()) % 2 == 1;
-                match placeholder(name, origin, names) {
+                let found = placeholder(name, origin, names);
+                let unescaped = &before[..at - usize::from(has_backslash)];
+                let why = if found.is_none() {
+                    why_unreplaced(name, unescaped, within.is_text(), origin, names)
+                } else {
+                    None
+                };
+                if has_backslash {
                     // A backslash makes the placeholder literal. Within quotes the shell would keep the backslash, so
                     // remove it here.
-                    Some(_) if has_backslash && within.is_text() => {
-                        edits.push((at - 1..at, TemplateEdit::Text(String::new())))
+                    if within.is_text() && (found.is_some() || why.is_some()) {
+                        edits.push((at - 1..at, TemplateEdit::Text(String::new())));
                     }
-                    _ if has_backslash => {}
-                    Some(placeholder) => {
-                        reader.at += name.len() + 2;
-                        edits.push((at..reader.at, TemplateEdit::Substitution(placeholder, within)));
-                        continue;
-                    }
-                    None => {
-                        let warning = check_unknown_braces(name, before, within.is_text(), escape, origin, names)?;
-                        warnings.extend(warning.filter(|warning| !warnings.contains(warning)));
-                    }
+                } else if let Some(placeholder) = found {
+                    reader.at += name.len() + 2;
+                    edits.push((at..reader.at, TemplateEdit::Substitution(placeholder, within)));
+                    continue;
+                } else if let Some(why) = why {
+                    let shown = format!("{{{}}}", quote(name, 40));
+                    return Err(format!("{shown} {why}; write {escape}{shown} for the literal text"));
                 }
             }
             reader.advance();
@@ -140,14 +144,8 @@ impl CommandTemplate {
             edits.push((range, TemplateEdit::Substitution(Placeholder::Part(0, None), reader.context())));
         }
         let may_evaluate = shell == Shell::Bash && EVALUATING.iter().any(|text| command.contains(text));
-        let mut template = CommandTemplate {
-            shell,
-            may_evaluate,
-            is_inline: false,
-            start: String::new(),
-            substitutions: Vec::new(),
-            warnings,
-        };
+        let mut template =
+            CommandTemplate { shell, may_evaluate, is_inline: false, start: String::new(), substitutions: Vec::new() };
         edits.sort_by_key(|(range, _)| range.start);
         let mut done = 0;
         for (range, edit) in edits {
@@ -358,42 +356,39 @@ fn placeholder(text: &str, origin: InputKind, names: &[String]) -> Option<Placeh
     })
 }
 
-/// Checks braces that are not a placeholder. Returns a warning if they may be meant as one, and an error if they
-/// clearly are.
-fn check_unknown_braces(
-    text: &str,
-    before: &str,
-    is_quoted: bool,
-    escape: char,
-    origin: InputKind,
-    names: &[String],
-) -> Result<Option<String>, String> {
-    let shown = format!("{{{}}}", quote(text, 40));
+/// Explains why the `text` in a pair of braces is not replaced, if it looks like a placeholder. The result continues a
+/// sentence that begins with the braces. `None` if they belong to the shell or to another program.
+fn why_unreplaced(text: &str, before: &str, is_quoted: bool, origin: InputKind, names: &[String]) -> Option<String> {
     let name = text.trim_end_matches(['.', '/']);
     let modifier = text.trim_start_matches(|letter: char| letter.is_ascii_digit());
-    let is_perl = modifier.starts_with('=') && modifier.ends_with('=');
-    let is_edit = !is_quoted && (modifier.starts_with(['#', '%', '/', ':', '^']) || modifier.starts_with(",,"));
     if is_number(name.trim_start_matches('-')) && PARTS.contains(&&text[name.len()..]) {
-        // `{N}` directly after other text may be a regex repetition count.
-        let may_be_count = name == text && text != "1" && !before.ends_with([' ', '\'', '"', '=', '/']);
-        return Ok(match origin {
-            _ if may_be_count && (is_quoted || origin == InputKind::Lines) => None,
+        // Within quotes, `{N}` directly after other text may be a regex repetition count.
+        let may_be_count =
+            is_quoted && name == text && text != "1" && !before.ends_with([' ', '\'', '"', '=', '/', '_']);
+        return match origin {
+            _ if may_be_count => None,
             InputKind::Lines => {
-                Some(format!("{shown} is not replaced: it is a placeholder only with :::, --colsep, -N or --csv"))
+                Some("is a placeholder only with :::, --colsep, -N or --csv, and {} is the whole line".to_owned())
             }
-            _ => Some(format!("{shown} is not replaced: a job's values are numbered 1 to {}", names.len())),
-        });
+            _ => Some(format!("has no value, because a job's values are numbered 1 to {}", names.len())),
+        };
     }
-    // Within quotes, such braces may be another program's syntax, unless they begin like the usual Perl expressions.
-    let code = modifier.trim_start_matches(['=', ' ']);
-    if is_perl && (!is_quoted || ["s/", "s:", "s#", "s|", "$_"].iter().any(|start| code.starts_with(start))) {
-        return Err(format!(
-            "{shown} is a Perl expression of GNU parallel, which `mutirao each` does not evaluate; pair a second list \
-             with :::+, as in '{{1}} {{2}}' ::: *_1.fq :::+ *_2.fq, or write {escape}{shown} for the literal text"
-        ));
+    if modifier.starts_with('=') && modifier.ends_with('=') {
+        return Some(
+            "is a Perl expression of GNU parallel, which `mutirao each` does not evaluate; pair a second list with \
+             :::+, as in '{1} {2}' ::: *_1.fq :::+ *_2.fq"
+                .to_owned(),
+        );
     }
-    if UNSUPPORTED.contains(&text) || UNSUPPORTED.contains(&modifier) || is_perl || is_edit {
-        return Ok(Some(format!("{shown} is not replaced: GNU parallel replaces it, but `mutirao each` does not")));
+    // With a comma, as in `{/usr,/opt}`, this is the shell's brace expansion.
+    let is_edit = modifier.starts_with(['#', '%', '/', ':', '^']) && !modifier.contains(',') || modifier == ",,";
+    if UNSUPPORTED.contains(&text) || UNSUPPORTED.contains(&modifier) || is_edit && !is_quoted {
+        let advice = match text {
+            "%" | "0%" => SLOT_ADVICE,
+            "##" | "0#" => "{#} is the number of the job",
+            _ => "let the shell edit the value, as in 'f={}; echo \"${f%.*.*}\"'",
+        };
+        return Some(format!("is a placeholder of GNU parallel that `mutirao each` lacks; {advice}"));
     }
     // These are not column names: curl's `%{name}`, and git's `@{name}` and `^{name}`.
     let is_word = name.starts_with(char::is_alphabetic) && !before.ends_with(['%', '@', '^']);
@@ -401,13 +396,9 @@ fn check_unknown_braces(
     let signs = if is_quoted { "_-" } else { "_-. " };
     let is_name = name.chars().all(|it| it.is_alphanumeric() || signs.contains(it)) && !name.contains("..");
     if origin != InputKind::Table || !is_word || !(is_name || names.iter().any(|column| is_similar(name, column))) {
-        return Ok(None);
+        return None;
     }
-    let lack = format!("the first row of the table names the columns {}", quote(&names.join(", "), 200));
-    match is_quoted {
-        true => Ok(Some(format!("{shown} is not replaced: {lack}"))),
-        false => Err(format!("{shown} is not a column: {lack}; write {escape}{shown} for the literal text")),
-    }
+    Some(format!("is not a column: the first row of the table names the columns {}", quote(&names.join(", "), 200)))
 }
 
 /// Whether `text` could be a misspelling of this column name.
@@ -498,10 +489,8 @@ mod tests {
         let others =
             "echo ${#} ${1} ${file} {a,b} {1..3} | awk '{print}' | awk '{n++} END {print n}' | curl -w %{time}";
         assert_eq!(row(others), format!("{others} a/b.c p 0.5"));
-        assert_eq!(template(others, InputKind::Table).unwrap().warnings, [""; 0]);
-        let counted = "grep -E '[0-9]{2}' x{3}";
+        let counted = "grep -E '[0-9]{2}' 'x{3}' {/usr,/opt}";
         assert_eq!(line(counted, "a"), format!("{counted} a"));
-        assert_eq!(template(counted, InputKind::Lines).unwrap().warnings, [""; 0]);
     }
 
     #[test]
@@ -512,20 +501,24 @@ mod tests {
 
     #[test]
     fn a_perl_expression_is_refused_unless_it_is_escaped() {
-        for text in ["cat {=s/_1/_2/=}", "cat {1=uq=}", "cat '{= s/a/b/ =}'"] {
+        for text in ["cat {=s/_1/_2/=}", "cat {1=uq=}", "cat '{= s/a/b/ =}'", "cat '{= x =}'"] {
             assert!(template(text, InputKind::Lines).unwrap_err().contains(":::+"), "{text}");
         }
-        assert!(line(r"echo \{=s/a/b/=} '{= x =}' {}", "a").ends_with("{=s/a/b/=} '{= x =}' a"));
+        assert!(line(r"echo \{=s/a/b/=} '\{= x =}' {}", "a").ends_with("{=s/a/b/=} '{= x =}' a"));
     }
 
     #[test]
-    fn text_that_resembles_a_placeholder_is_reported() {
+    fn a_placeholder_that_is_not_replaced_is_refused_with_the_way_to_keep_it() {
         for text in ["{%}", "{##}", "{+.}", "{..}", "{%.gz}", "{1}", "{2}", "{2/.}"] {
-            let warnings = template(&format!("echo {text} {text}"), InputKind::Lines).unwrap().warnings;
-            assert!(matches!(&warnings[..], [only] if only.starts_with(text)), "{text}: {warnings:?}");
+            let error = template(&format!("echo out{text}"), InputKind::Lines).unwrap_err();
+            assert!(error.starts_with(text) && error.contains(&format!(r"write \{text} for")), "{error}");
+            let escaped = format!(r"printf %s \{text} {{}}");
+            assert_eq!(printed(Shell::Bash, &escaped, "a"), format!("{text}a"));
         }
-        assert!(template("echo {4}", InputKind::Lists).unwrap().warnings[0].contains("1 to 3"));
-        assert!(template("echo '{fiel}'", InputKind::Table).unwrap().warnings[0].contains("file, print"));
+        assert_eq!(line(r#"echo '\{%}' "out_\{2}" 'x\{2}' {}"#, "a"), r#"echo '{%}' "out_{2}" 'x\{2}' a"#);
+        assert_eq!(row(r"jq '\{name}' {1}"), "jq '{name}' a/b.c");
+        assert!(template("echo \"out_{4}\"", InputKind::Lists).unwrap_err().contains("1 to 3"));
+        assert!(template("echo '{fiel}'", InputKind::Table).unwrap_err().contains("file, print"));
         assert!(template("echo {fiel}", InputKind::Table).unwrap_err().starts_with("{fiel} is not a column"));
     }
 
@@ -571,7 +564,7 @@ mod tests {
                 "{text}"
             );
         }
-        assert!(template("echo '{a raet}'", InputKind::Table).unwrap().warnings[0].contains("a rate"));
+        assert!(template("echo '{a raet}'", InputKind::Table).unwrap_err().contains("a rate"));
     }
 
     fn filled(shell: Shell, line: &str, value: &str) -> Result<String, String> {
