@@ -36,7 +36,7 @@ use mutirao_files::attached::WHOLE_DIRECTORY;
 use mutirao_os::PROGRAM;
 use mutirao_wire::batch::digest;
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::shell::{quoted_line, shell_word};
+use mutirao_wire::shell::{is_name_char, quoted_line, shell_word};
 use mutirao_wire::{Address, BatchName, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch};
 
 use crate::cli::batch::printer::print_report;
@@ -175,6 +175,7 @@ pub(crate) fn run(mut args: SubmitArgs) -> CliResult {
     if args.for_make {
         args.job.env.extend(make::makefile_exports());
     }
+    args.take_assignments();
     if !args.dry_run {
         args.job.target_dependency_master(&mut args.to)?;
     }
@@ -405,6 +406,19 @@ fn draft(args: &SubmitArgs, submit: Submit, plan: &BatchPlan, saved: &SavedOutpu
 }
 
 impl SubmitArgs {
+    /// Turns the `NAME=VALUE` words before the program into variables, as a shell does. They override `--env`.
+    fn take_assignments(&mut self) {
+        let is_name = |name: &str| name.starts_with(|it: char| !it.is_ascii_digit()) && name.chars().all(is_name_char);
+        // The last word is the program, or the line for `--shell`.
+        while let [first, _, ..] = &self.command[..]
+            && let Some((name, value)) = first.split_once('=')
+            && is_name(name)
+        {
+            self.job.env.push((name.to_owned(), value.to_owned()));
+            self.command.remove(0);
+        }
+    }
+
     /// With `--project`, changes to the root, and rewrites the typed paths for it.
     fn enter_project(&mut self) -> CliResult<()> {
         let Some(project) = self.job.project.get() else { return Ok(()) };
@@ -700,6 +714,21 @@ mod tests {
             assert!(error.contains(what), "{words:?}: {error}");
         }
         assert!(args(&["sleep.run", "--", "ls"]).submit().unwrap_err().contains("shell.run"));
+    }
+
+    #[test]
+    fn assignments_before_the_program_become_its_variables() {
+        for (line, expected) in [
+            ("--env X=0 -- X=1 _y=a=b make Z=2", r#"{"command":["make","Z=2"],"env":{"X":"1","_y":"a=b"}}"#),
+            ("-- ./a=b c", r#"{"command":["./a=b","c"]}"#),
+            ("-- 1=2 c", r#"{"command":["1=2","c"]}"#),
+            ("--shell sh -- X= ls -l", r#"{"command":["sh","-c","ls -l"],"env":{"X":""}}"#),
+            ("--shell sh -- X=1;ls", r#"{"command":["sh","-c","X=1;ls"]}"#),
+        ] {
+            let mut args = args(&Vec::from_iter(line.split(' ')));
+            args.take_assignments();
+            assert_eq!(args.submit().unwrap().params.as_str(), expected, "{line}");
+        }
     }
 
     #[test]

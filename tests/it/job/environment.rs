@@ -54,6 +54,13 @@ fn a_script_finds_an_input_at_its_path_or_the_user_learns_where_it_is() {
 }
 
 #[test]
+fn an_assignment_before_the_program_sets_its_variable() {
+    let fixture = CliFixture::new(&[]);
+    let _worker = fixture.worker("1");
+    assert_eq!(fixture.node("submit --wait -- X=1 'Y=a b' printenv X Y"), "1\na b\n");
+}
+
+#[test]
 fn an_input_is_where_the_command_looks_for_it() {
     let fixture = CliFixture::new(&[]);
     let _worker = fixture.worker("1");
