@@ -42,13 +42,13 @@ fn update(options: &BenchOptions, node: &Path, targets: &mut Targets) -> Result<
     Ok(json!({"jobs": jobs, "percent": percent}))
 }
 
-/// Compares `mutirao each` with xargs. Both start `sh -c` for each input, four at a time.
+/// Compares `mutirao each` with xargs. Both start `bash -c` for each input, four at a time.
 fn commands(options: &BenchOptions, node: &Path, targets: &mut Targets) -> Result<Value, BenchError> {
     let jobs = if options.smoke { 20 } else { 10_000 };
     let mut pairs = Vec::new();
     for _ in 0..if options.smoke { 1 } else { 5 } {
         let ours = time_script(node, jobs, "farm", r#"seq $N | "$NODE" each true 2>err"#, r#"grep "^$N OK" err"#)?;
-        let theirs = time_script(node, jobs, "", "seq $N | xargs -P 4 -n 1 sh -c true", "")?;
+        let theirs = time_script(node, jobs, "", "seq $N | xargs -P 4 -n 1 bash -c true", "")?;
         pairs.push((ours, theirs));
     }
     let ours = rounded(median(pairs.iter().map(|(ours, _)| *ours)));

@@ -21,7 +21,7 @@ set -e
 exec 3>&1 >log
 trap 'code=$?; touch go; kill $(jobs -p) 2>/dev/null || true; wait; exit $code' EXIT
 export HOME=$PWD XDG_STATE_HOME=$PWD XDG_CONFIG_HOME=$PWD XDG_DATA_HOME=$PWD XDG_RUNTIME_DIR=$PWD
-export NODE_TO=127.0.0.1:$PORT RQ_REDIS_URL=redis://127.0.0.1:$PORT PARALLEL_SHELL=/bin/sh
+export NODE_TO=127.0.0.1:$PORT RQ_REDIS_URL=redis://127.0.0.1:$PORT PARALLEL_SHELL=/bin/bash
 mkdir done
 JOB='echo output-{} && test -e go && touch done/{}'
 SLOW='touch started; until test -e go; do sleep 0.01; done; touch finished'

@@ -41,9 +41,9 @@ class Client:
     def submit(self, command: str | Sequence[str], *, batch: str | None = None, **options: Any) -> str:
         """Submits a line for the shell, or a program with its arguments. Returns the name of its batch."""
         batch = batch or new_batch()
-        words = ["sh", "-c", command] if isinstance(command, str) else list(map(os.fspath, command))
+        words = ["--as-line", "--", command] if isinstance(command, str) else ["--", *map(os.fspath, command)]
         _solve_first(options)
-        arguments = ["submit", *_options(batch=batch, **options), *self._to, "--", *words]
+        arguments = ["submit", *_options(batch=batch, **options), *self._to, *words]
         self._run(arguments, neighbours=options.get("neighbours"))
         return batch
 

@@ -36,6 +36,12 @@ const DIFFERENCES: &[AllowedDifference] = &[
         current: "<NAME>...",
     },
     AllowedDifference { commands: &["value set"], recorded: "[VALUE]", current: "<VALUE>" },
+    AllowedDifference {
+        commands: &["each"],
+        recorded: "--shell <SHELL>  [default: sh, or yours with --inherit-env; cmd on Windows if the master is on the \
+                   same machine]  [values: sh, bash, cmd]",
+        current: "--shell <SHELL>  [default: bash]  [values: sh, bash, cmd]",
+    },
 ];
 
 /// The record of the latest release.

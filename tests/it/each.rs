@@ -6,6 +6,7 @@ use std::io::{PipeWriter, Write};
 use rustix::process::Signal;
 
 use crate::batch::{CliFixture, assert_contains};
+use crate::support::farm::worker_command;
 use crate::support::process::TestProcess;
 use crate::support::shell::words;
 use crate::support::wait_until;
@@ -170,4 +171,62 @@ fn an_unquoted_command_gets_its_options_and_tagged_columns() {
     let _worker = fixture.worker("2");
     let line = "each -k --tag --colsep , --header : seq -w {from} {-1}";
     assert_eq!(fixture.exits(0, line, "from,to\n9,10\n1\n").0, "9 10\t09\n9 10\t10\n1\t1\n");
+}
+
+fn programs_without_bash() -> tempfile::TempDir {
+    let programs = tempfile::tempdir().unwrap();
+    for (name, path) in [("sh", "/bin/sh"), ("env", "/usr/bin/env")] {
+        std::os::unix::fs::symlink(path, programs.path().join(name)).unwrap();
+    }
+    programs
+}
+
+#[test]
+fn commands_and_setups_run_in_bash_if_the_user_has_it() {
+    let fixture = CliFixture::new(&[]);
+    let _worker = fixture.worker("1");
+    let (printed, said) = fixture.exits(0, "each '(echo {} {1..3}) &> log; cat log' ::: a", "");
+    assert_eq!((printed.as_str(), said.contains("warning")), ("a 1 2 3\n", false), "{said}");
+    assert_eq!(fixture.node("submit --wait --setup 'echo {1..3} > made' -- cat made"), "1 2 3\n");
+    assert_eq!(fixture.node("submit --wait --as-line -- 'echo $0'"), "bash\n");
+    let programs = programs_without_bash();
+    let without_bash = fixture.command(&words("each 'echo $0' ::: a")).env("PATH", programs.path()).output().unwrap();
+    assert_eq!(without_bash.stdout, b"sh a\n", "{without_bash:?}");
+}
+
+#[test]
+fn a_worker_without_bash_fails_the_job_and_the_client_names_the_remedy() {
+    let fixture = CliFixture::new(&[]);
+    let programs = programs_without_bash();
+    let mut worker = worker_command(&fixture.master.address(), "w", &["--allow-exec"]);
+    let _worker = TestProcess::spawn(worker.env("PATH", programs.path()));
+    let (printed, said) = fixture.exits(1, "each echo ::: a", "");
+    assert_eq!(printed, "");
+    assert_contains(&said, "--shell sh");
+    assert_eq!(fixture.node("each --shell sh echo ::: a"), "a\n");
+}
+
+#[test]
+fn a_job_that_ran_in_sh_is_neither_stale_nor_repeated_when_the_default_is_bash() {
+    let fixture = CliFixture::new(&[]);
+    let _worker = fixture.worker("1");
+    let update = |code, rest: &str| fixture.exits(code, &format!("each --update {rest} ::: a"), "");
+    update(0, "--shell sh --batch plain 'echo {} >> plain'");
+    assert_contains(&update(0, "--batch plain 'echo {} >> plain'").1, "1 kept");
+    assert_eq!(fixture.read("plain"), "a\n");
+
+    let shared = "--batch shared 'echo $0 {} >> shared'";
+    update(0, &format!("--shell sh {shared}"));
+    let refused = fixture.command(&words(&format!("each --update {shared} ::: a"))).output().unwrap();
+    assert!(!refused.status.success());
+    assert_contains(&String::from_utf8_lossy(&refused.stderr), "add --shell sh to keep such jobs");
+    assert_contains(&update(0, &format!("--shell sh {shared}")).1, "1 kept");
+    update(0, &format!("--shell bash {shared}"));
+    assert_contains(&update(0, shared).1, "1 kept");
+    assert_eq!(fixture.read("shared"), "sh a\nbash a\n");
+
+    fixture.touch("data");
+    let private = "--batch private --input data 'echo $0 {}'";
+    assert_eq!(update(0, &format!("--shell sh {private}")).0, "sh a\n");
+    assert_eq!(update(0, private).0, "bash a\n");
 }

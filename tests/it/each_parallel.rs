@@ -24,6 +24,11 @@ P sort -k 1 < list
 P gzip -n -k ::: a.txt; gzip -d < a.txt.gz; rm a.txt.gz
 P gzip -k ::: a.txt; rm a.txt.gz
 P 'echo {}' --fast ::: a
+P '(echo {}; echo oh >&2) &> log' ::: a
+P 'echo {} {1..3}' ::: a
+P '[[ {} == a* ]] && echo -e "x\ty"' ::: a.txt
+P 'diff <(sort {}) {} | wc -l' ::: a.txt
+P ::: 'source /dev/null; echo ${BASH_VERSION:+bash}'
 P 'echo {} > out$PARALLEL_SEQ' ::: a b c
 P ls ::: -a -r
 P ::: 'echo a' 'echo b'

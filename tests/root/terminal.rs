@@ -32,8 +32,8 @@ const CASES: [(&str, &str, &str); 25] = [
     ("", "grep -c a {}", ""),
     ("", "./count.sh {}", ""),
     ("", "python3 -B fit.py {}", ""),
-    ("", "source vars; head -n $LIMIT {}", "bash"),
-    ("", "diff <(sort {}) {} | wc -l", "bash"),
+    ("", "source vars; head -n $LIMIT {}", ""),
+    ("", "diff <(sort {}) {} | wc -l", ""),
     ("export OUT=run7", "mkdir -p ./$OUT && cp {} ./$OUT/", "$OUT"),
     ("export N=1", "head -n ${N:-2} {}", "$N"),
     ("export N=4", "echo $((N * 2)) {}", "$N"),
@@ -47,7 +47,7 @@ const CASES: [(&str, &str, &str); 25] = [
     ("export PATH=~/tools:$PATH LOADEDMODULES=tools/2", "tac {}", "module"),
 ];
 
-const FIXES: [&str; 3] = ["--inherit-env", "--project", "--shell bash"];
+const FIXES: [&str; 2] = ["--inherit-env", "--project"];
 
 /// Compares all cases with a bash loop. `mount` changes what the worker sees of `~/work/project`.
 fn compare(mount: &str, is_shared: bool) {

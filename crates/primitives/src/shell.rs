@@ -7,7 +7,6 @@
 
 use crate::InvalidInput;
 
-mod bashisms;
 mod expansion;
 mod quoting;
 mod search;
@@ -15,7 +14,6 @@ mod split;
 mod syntax;
 mod variables;
 
-pub use bashisms::bashisms;
 pub use expansion::{expanded, is_simple, unexpanded_words};
 pub use quoting::{quoted, quoted_line, readable_line, shell_word};
 pub use search::{

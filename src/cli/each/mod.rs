@@ -24,7 +24,7 @@ use clap::Args;
 use mutirao_batch::inputs::{EachInput, Shell};
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::engine::spill_map::SpillMap;
-use mutirao_client::engine::{BatchPlan, BatchRun};
+use mutirao_client::engine::{BatchPlan, BatchRun, DefaultBash};
 use mutirao_os::PROGRAM;
 use mutirao_wire::batch::digest;
 use mutirao_wire::time::age_text;
@@ -33,6 +33,7 @@ use serde_json::json;
 
 use super::submit::job_args::JobSettings;
 use super::submit::progress::{SubmitMonitor, empty_update, preview, unsent};
+use super::submit::work::default_shell;
 use crate::cli::batch::printer::ResultPrinter;
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
@@ -64,8 +65,8 @@ pub(crate) struct EachArgs {
     #[arg(long, value_name = "DIR", conflicts_with_all = ["checkpoint", "setup_input"])]
     workdir: Option<String>,
 
-    /// Shell to run the commands in [default: sh, or yours with --inherit-env; cmd on Windows if the master is on the
-    /// same machine]
+    /// Shell to run the commands in [default: bash, or sh if you lack it, or yours with --inherit-env; cmd on Windows
+    /// if the master is on the same machine]
     #[arg(long, value_parser = super::submit::work::shell_parser())]
     shell: Option<Shell>,
 
@@ -120,7 +121,7 @@ Examples:
   node each --csv runs.csv --batch runs 'fit {rate} {seed} > out-{#}'
   node each --output-dir out --workdir . 'ping -c 1 {}' < hosts.txt
   find . -name '*.log' -print0 | node each -0 gzip
-  node each --shell bash < commands.txt
+  node each < commands.txt
   node each -k -j 4 --halt now,fail=1 --env CC=clang 'make test-{}' ::: a b c
 
 For the input a/b.jpg, {} is a/b.jpg, {.} is a/b, {/} is b.jpg, {/.} is b and
@@ -216,6 +217,7 @@ impl EachArgs {
         let mut plan =
             self.job.plan(&self.request.to, self.again, !self.files.input.is_empty() || !self.files.dataset.is_empty());
         plan.total = total;
+        plan.default_bash = DefaultBash { command: self.has_default_bash(), setup: self.has_default_bash() };
         plan.max_running = self.jobs.map(|limit| limit as u64);
         plan.stores_limit = self.detach;
         plan.wait = if self.detach { None } else { Some(None) };
@@ -243,10 +245,11 @@ impl EachArgs {
         Ok(())
     }
 
-    /// A digest of what the jobs do to their files. It excludes limits, the batch and the master, which may change when
-    /// a run is repeated.
+    /// A digest of what the jobs do to their files. It excludes limits, the batch, the master and the default
+    /// shell, which may change when a run is repeated.
     fn command_digest(&self) -> u64 {
-        let setup = self.job.setup(self.shell()).map(|setup| setup.command);
+        let shell = if self.has_default_bash() { Shell::Sh } else { self.shell() };
+        let setup = self.job.setup(shell).map(|setup| setup.command);
         let directory = self.job.project.get().map(|project| project.dir.to_string()).unwrap_or_default();
         digest([json!([self.inputs.command, self.job.env, setup]).to_string() + &directory])
     }
@@ -280,7 +283,12 @@ impl EachArgs {
     fn shell(&self) -> Shell {
         let is_local_windows = cfg!(windows) && self.request.to.to.is_loopback();
         let inherited = self.job.inherited_shell().and(Some(Shell::Bash));
-        self.shell.or(inherited).unwrap_or(if is_local_windows { Shell::Cmd } else { Shell::Sh })
+        self.shell.or(inherited).unwrap_or(if is_local_windows { Shell::Cmd } else { default_shell() })
+    }
+
+    /// Whether the commands run in bash only because that is the default.
+    fn has_default_bash(&self) -> bool {
+        self.shell.is_none() && self.job.inherited_shell().is_none() && self.shell() == Shell::Bash
     }
 
     /// Opens the inputs, and returns their number if known. A `--halt` percentage needs that number, so all inputs are

@@ -100,7 +100,11 @@ pub(super) fn resume(
         return Ok(());
     }
     let as_shared_project = has_record_of_shared_project(plan, args, dir);
-    let key = |content: &String| run_key(args, dir, content, as_shared_project);
+    // `--shell sh` also continues a run that was started without the option, when `sh` was the default.
+    let had_default = args.shell == Some(Shell::Sh)
+        && plan.has_record(run_key(args, None, dir, &plan.content, as_shared_project).as_bytes());
+    let shell = if had_default { None } else { args.shell };
+    let key = |content: &String| run_key(args, shell, dir, content, as_shared_project);
     if let Some((merge, shared)) = paths.merge.as_ref().zip(plan.shared.as_ref()) {
         // Changes that the interrupted run applied with `--output .` do not count as changed inputs, so look up the run
         // by the digests of the original files.
@@ -141,14 +145,15 @@ pub(super) fn resume(
 /// Whether release 0.7.0 has left a record of this run, made with `--project --neighbours`.
 fn has_record_of_shared_project(plan: &BatchPlan, args: &EachArgs, dir: &Option<String>) -> bool {
     let (Some(_), Some(shared)) = (args.job.project.get(), &plan.shared) else { return false };
-    let key = |content: &String| run_key(args, dir, content, true);
+    let key = |content: &String| run_key(args, args.shell, dir, content, true);
     let originals = OutputMerge::default().original_digests(&key(&String::new()), shared);
     originals.iter().chain([&plan.content]).any(|content| plan.has_record(key(content).as_bytes()))
 }
 
 /// The key that identifies equivalent runs. `content` is the digest of the shared input files.
 fn run_key(
-    EachArgs { inputs, shell, job, files, .. }: &EachArgs,
+    EachArgs { inputs, job, files, .. }: &EachArgs,
+    shell: Option<Shell>,
     dir: &Option<String>,
     content: &String,
     as_shared_project: bool,
@@ -206,7 +211,7 @@ mod tests {
         let line = "each cat --shell bash --delay 1.5 --env A=b --input d --after x --batch b";
         let args = EachCommandLine::parse_from(line.split(' ')).each;
         assert_eq!(
-            run_key(&args, &None, &"f".to_owned(), false),
+            run_key(&args, args.shell, &None, &"f".to_owned(), false),
             "each (Some(\"cat\"), Some(Bash), None, JobSettings { priority: None, delay: Some(Span(1.5s)), timeout: None, \
              attempts: None, retry_on_exit: false, checkpoint: None, stop_within: None, batch: Some(b), update: false, \
              env: [(\"A\", \"b\")], queue: None, copies: None, local: false, after: [x], after_any: [], take: [], \

@@ -84,7 +84,7 @@ pub(super) fn missing_shell(command: &[String]) -> Option<String> {
         _ => (unexpanded_variable(command)?, "is passed literally; to expand it"),
     };
     let word = mutirao_wire::quote(word, 40);
-    Some(format!("no shell reads this command, so `{word}` {effect}, use --shell sh -- 'COMMAND'"))
+    Some(format!("no shell reads this command, so `{word}` {effect}, use --shell bash -- 'COMMAND'"))
 }
 
 /// Programs that interpret `$NAME` themselves, and options whose argument is code.

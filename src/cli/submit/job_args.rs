@@ -267,6 +267,10 @@ impl JobSettings {
         )
     }
 
+    pub(crate) fn has_setup(&self) -> bool {
+        self.setup.is_some()
+    }
+
     /// The setup given by `--setup`. It is named after the current directory, so that different projects do not share
     /// setups.
     pub(crate) fn setup(&self, shell: Shell) -> Option<SetupSpec> {

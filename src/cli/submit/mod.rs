@@ -18,14 +18,14 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use mutirao_batch::fields::parse_key;
-use mutirao_batch::inputs::{Shell, bash_warning};
+use mutirao_batch::inputs::Shell;
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::advisor::{AdvisorOptions, JobAdvisor};
 use mutirao_client::ask::{AskError, NodeReply, RequestChannel};
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::command::CommandOptions;
 use mutirao_client::engine::written_twice::WrittenTwice;
-use mutirao_client::engine::{BatchPlan, JobDraft, long_output_set, new_key, single};
+use mutirao_client::engine::{BatchPlan, DefaultBash, JobDraft, long_output_set, new_key, single};
 use mutirao_client::files::edits::{EditCandidate, EditTracker};
 use mutirao_client::files::merge::OutputMerge;
 use mutirao_client::files::saved::{OutputKind, SavedOutputs};
@@ -120,6 +120,10 @@ pub(crate) struct SubmitArgs {
     #[arg(long, hide = true, requires = "workdir")]
     for_make: bool,
 
+    /// The command is a line for the default shell, from Python's `Client.submit`.
+    #[arg(long, hide = true, requires = "command")]
+    as_line: bool,
+
     /// Follow a redirect from an overloaded master
     #[arg(long, conflicts_with = "environment")]
     pub(crate) redirect: bool,
@@ -193,7 +197,7 @@ pub(crate) fn run(mut args: SubmitArgs) -> CliResult {
 fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult {
     let submit = args.submit().map_err(CommandError::usage)?;
     if !args.for_make {
-        warn_of_mistakes(args, &submit);
+        warn_of_mistakes(args);
     }
     if let Some(target) = &args.target
         && !target.is_shell()
@@ -203,10 +207,12 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
     let mut plan = args.plan();
     let project = args.job.project.get();
     let mut saved = args.files.saved(&args.job);
-    saved.merging_command = project.map(|project| digest([submit.params.as_str(), &project.dir.to_string()]));
+    // The records of merges and edits must not depend on the default shell, or an edit could be applied twice.
+    let params = args.default_bash().params_in_sh(&submit.params);
+    saved.merging_command = project.map(|project| digest([params.as_str(), &project.dir.to_string()]));
     let saved = &saved;
     let line = &args.command.join(" ");
-    let edits = args.edits(&submit, saved);
+    let edits = args.edits(&params, saved);
     if project.is_some() && plan.options.batch.is_none() {
         // Undoing a merge, or finishing it later, needs a batch.
         plan.options.batch = BatchName::new(format!("submit-{}", plan.record.short_id()));
@@ -340,25 +346,14 @@ fn result_of(reply: &NodeReply) -> Option<&Json> {
     answer.job.result.as_ref()
 }
 
-fn warn_of_mistakes(args: &SubmitArgs, submit: &Submit) {
+fn warn_of_mistakes(args: &SubmitArgs) {
     if let (Some(time), Some(params)) = (time_after_wait(&command_line()), &args.params)
         && params.as_str() == time
     {
         eprintln!("note: `{time}` is sent as PARAMS, and --wait has no time limit; to set one, write --wait={time}");
     }
-    let spec = CommandSpec::parse(&submit.params);
-    let line = match &spec.command[..] {
-        [shell, option, line, ..] if shell == "sh" && option == "-c" => Some(line),
-        _ => spec.line.as_ref(),
-    };
-    if args.is_shell()
-        && let Some(warning) = line.and_then(|line| bash_warning(line))
-    {
-        // `--shell bash` alone would only wrap a typed `sh -c`.
-        let is_sh_typed = args.shell.is_none() && args.command.first().is_some_and(|program| program == "sh");
-        eprintln!("warning: {warning}{}", if is_sh_typed { " in place of `sh -c`" } else { "" });
-    }
     if args.shell.is_none()
+        && !args.as_line
         && let Some(note) = hints::missing_shell(&args.command)
     {
         eprintln!("note: {note}");
@@ -441,6 +436,7 @@ impl SubmitArgs {
         plan.unsent_files.outputs.clone_from(&self.files.output);
         plan.survey.iter_mut().for_each(|survey| survey.refuses_copy = self.for_make);
         plan.wait = self.time_limit();
+        plan.default_bash = self.default_bash();
         plan.max_running = self.jobs;
         plan.stores_limit = self.jobs.is_some();
         plan
@@ -448,9 +444,9 @@ impl SubmitArgs {
 
     /// Opens the record of input files that earlier `--update` runs of this command edited in place. `None` if this
     /// command cannot edit its inputs.
-    fn edits(&self, submit: &Submit, saved: &SavedOutputs) -> Option<EditTracker> {
+    fn edits(&self, params: &Json, saved: &SavedOutputs) -> Option<EditTracker> {
         let batch = self.job.options().batch?.to_string();
-        let command = saved.merging_command.unwrap_or_else(|| digest([submit.params.as_str(), &batch]));
+        let command = saved.merging_command.unwrap_or_else(|| digest([params.as_str(), &batch]));
         let has_outputs = !self.files.output.is_empty() || saved.merging_command.is_some();
         let may_edit = self.job.update && !self.files.input.is_empty() && has_outputs;
         may_edit.then(|| EditTracker::open(command, Some(batch), self.again, (!self.dry_run).then_some(saved)))
@@ -490,7 +486,7 @@ impl SubmitArgs {
         };
         // Apply `--env` and `--setup` now, because they affect which input files are collected. The other options
         // depend on the inputs, so `draft` applies them later.
-        let setup = self.job.setup(self.shell.unwrap_or(Shell::Sh));
+        let setup = self.job.setup(self.shell.unwrap_or_else(work::default_shell));
         let command = CommandOptions { env: &self.job.env, setup: setup.as_ref(), ..CommandOptions::default() };
         command.apply(&mut submit, &mut self.job.options())?;
         Ok(submit)
@@ -509,10 +505,17 @@ impl SubmitArgs {
         self.target.clone().or_else(|| "shell.run".parse().ok().filter(|_| !self.command.is_empty()))
     }
 
-    /// Wraps the command in a shell, if `--shell` is given or the command is an inherited shell function.
+    /// The setup of a job file runs in `sh`, like the file's own lines.
+    fn default_bash(&self) -> DefaultBash {
+        let is_default = self.shell.is_none() && self.file.is_none() && work::default_shell() == Shell::Bash;
+        DefaultBash { command: is_default && self.as_line, setup: is_default && self.job.has_setup() }
+    }
+
+    /// Wraps the command in a shell, if `--shell` is given, or the command is a line or an inherited shell function.
     fn in_shell(&self, command: &[String]) -> Result<Vec<String>, String> {
         let is_function = self.job.inherited.as_ref().is_some_and(|inherited| inherited.has_function(&command[0]));
-        let Some(shell) = self.shell.or(is_function.then_some(Shell::Bash)) else { return Ok(command.to_vec()) };
+        let implied = is_function.then_some(Shell::Bash).or(self.as_line.then(work::default_shell));
+        let Some(shell) = self.shell.or(implied) else { return Ok(command.to_vec()) };
         let line = match command {
             [line] => line.clone(),
             _ if shell == Shell::Cmd => return Err("--shell cmd takes the command as one argument".to_owned()),

@@ -2,6 +2,7 @@
 //! or key.
 
 use std::str::FromStr;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use clap::Args;
@@ -10,6 +11,7 @@ use mutirao_batch::fields::{describe_json_error, parse_key};
 use mutirao_batch::inputs::Shell;
 use mutirao_cli_support::CliResult;
 use mutirao_cli_support::option_types::DurationArg;
+use mutirao_os::fingerprints::find_program;
 pub(crate) use mutirao_wire::ServiceMethod;
 use mutirao_wire::{InvalidInput, JobId, JobRef, Json, MAX_JSON_BYTES, ServiceName};
 
@@ -86,6 +88,15 @@ pub(crate) fn parse_json(text: &str) -> Result<Json, String> {
 /// Parses `--shell`.
 pub(crate) fn shell_parser() -> impl TypedValueParser<Value = Shell> {
     PossibleValuesParser::new(["sh", "bash", "cmd"]).try_map(|name| Shell::parse(&name))
+}
+
+/// The shell for a command line if the user has not chosen one: bash, if it is on their `PATH`.
+pub(crate) fn default_shell() -> Shell {
+    static HAS_BASH: LazyLock<bool> = LazyLock::new(|| {
+        let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
+        cfg!(unix) && find_program("bash", &path).is_some()
+    });
+    if *HAS_BASH { Shell::Bash } else { Shell::Sh }
 }
 
 /// Resolves `--workdir`. A relative path other than `.` is made absolute if it exists locally.

@@ -76,10 +76,9 @@ fn an_input_is_where_the_command_looks_for_it() {
 fn inputs_without_a_command_are_commands() {
     let fixture = CliFixture::new(&[]);
     let _worker = fixture.worker("1");
-    for line in ["each -k --shell bash", "each -k --shell bash {}"] {
+    for line in ["each -k", "each -k {}"] {
         assert_eq!(fixture.exits(0, line, "echo {1..3} {}\necho a/b | tr / -\n").0, "1 2 3 {}\na-b\n");
     }
-    assert_contains(&fixture.exits(0, "each", "echo {1..3}").1, "--shell bash");
     std::os::unix::fs::symlink("/bin/sh", fixture.directory.path().join("a; false")).unwrap();
     fixture.exits(0, "each {}", "./a; false");
 }

@@ -2,13 +2,11 @@
 
 use mutirao_wire::shell::{Shell, quoted};
 
-use super::{CommandText, bash_warning, warn};
+use super::CommandText;
 
 pub(super) struct CommandInputs {
-    shell: Shell,
     /// Whether an input may also be the path of a program, even one with spaces or other special characters.
     takes_paths: bool,
-    has_warned: bool,
 }
 
 impl CommandInputs {
@@ -16,17 +14,10 @@ impl CommandInputs {
     /// shell other than `cmd.exe`.
     pub(super) fn new(CommandText { line, shell }: CommandText<'_>) -> Option<CommandInputs> {
         let takes_paths = line.trim() == "{}" && shell != Shell::Cmd;
-        (takes_paths || line.is_empty()).then_some(CommandInputs { shell, takes_paths, has_warned: false })
+        (takes_paths || line.is_empty()).then_some(CommandInputs { takes_paths })
     }
 
-    pub(super) fn line(&mut self, input: &[u8]) -> Result<String, String> {
-        if self.shell == Shell::Sh
-            && !self.has_warned
-            && let Some(warning) = bash_warning(&String::from_utf8_lossy(input))
-        {
-            self.has_warned = true;
-            warn(&warning);
-        }
+    pub(super) fn line(&self, input: &[u8]) -> Result<String, String> {
         let word = quoted(input);
         if self.takes_paths && input.contains(&b'/') && word.as_bytes() != input {
             // Only the worker can tell whether the path exists, so emit a line that runs the input as a program if it

@@ -24,7 +24,7 @@ pub use mutirao_wire::shell::Shell;
 use mutirao_wire::shell::may_use_variable;
 use mutirao_wire::text::{not_utf8, one_line};
 use mutirao_wire::{InvalidInput, Json};
-pub use template::{CommandText, PathTemplate, bash_warning};
+pub use template::{CommandText, PathTemplate};
 
 use self::commands::CommandInputs;
 use self::lists::Combinations;
@@ -78,9 +78,6 @@ impl EachInputs {
         values: impl Iterator<Item = Result<InputValues, String>> + Send + 'static,
     ) -> Result<EachInputs, InvalidInput> {
         let template = CommandTemplate::new(command, origin, &names)?;
-        if let Some(warning) = bash_warning(command.line).filter(|_| command.shell == Shell::Sh) {
-            warn(&warning);
-        }
         let commands = if names.len() == 1 || command.line.is_empty() { CommandInputs::new(command) } else { None };
         Ok(EachInputs {
             values: Box::new(values),
@@ -226,7 +223,7 @@ impl EachInputs {
 
     fn input(&mut self, values: InputValues) -> Result<EachInput, String> {
         let number = self.count;
-        let line = match &mut self.commands {
+        let line = match &self.commands {
             Some(commands) => commands.line(&values.join(&b' ')),
             None if self.takes_one_value && values.len() > 1 => {
                 Err("with -N, {} must be an unquoted word of its own; inside quotes or a longer word, use {1}, {2} \

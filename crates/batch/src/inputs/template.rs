@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use mutirao_wire::quote;
-use mutirao_wire::shell::{HereDoc, Shell, ShellLexer, SyntaxContext, bashisms, is_name_char, quoted, shell_word};
+use mutirao_wire::shell::{HereDoc, Shell, ShellLexer, SyntaxContext, is_name_char, quoted, shell_word};
 pub use path::PathTemplate;
 
 /// The modifiers that may follow a value's name in a placeholder. In order, they select the whole path, the path
@@ -439,14 +439,6 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// A warning if the line uses bash syntax that `sh` may misinterpret.
-pub fn bash_warning(line: &str) -> Option<String> {
-    let found = Vec::from_iter(bashisms(line).iter().map(|text| format!("`{text}`")));
-    let all = quote(&found.join(", "), 200);
-    (!found.is_empty())
-        .then(|| format!("the command runs in sh, which may misread {all} without failing; use --shell bash"))
-}
-
 #[cfg(all(test, not(windows)))]
 mod tests {
     use super::*;
@@ -601,12 +593,5 @@ mod tests {
         for line in ["(( {} > 1 ))", "[[ {} -gt 1 ]]", "n={}; echo $((n))"] {
             assert!(filled(Shell::Bash, line, "a[$(id)]").is_err(), "{line}");
         }
-    }
-
-    #[test]
-    fn only_a_line_with_bashisms_gets_a_warning() {
-        let warning = bash_warning("source env; work &> log").unwrap();
-        assert!(warning.contains("misread `source`, `&>` without"), "{warning}");
-        assert_eq!(bash_warning("work > log"), None);
     }
 }

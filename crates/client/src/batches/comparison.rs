@@ -257,6 +257,13 @@ impl BatchComparison {
         job.job_id
     }
 
+    /// Whether a job with the same input, command and files could be kept.
+    pub(crate) fn has_work(&self, identity: JobIdentity) -> bool {
+        let work = identity.work_key();
+        let same_work = (work, None, Reverse(usize::MAX))..=(work, Some(u64::MAX), Reverse(0));
+        self.keepable.range(same_work).any(|(.., Reverse(index))| self.existing[*index].is_some())
+    }
+
     /// The keepable jobs that differ from `new` only in their command. Empty if one matches exactly.
     pub(crate) fn with_other_command(&self, new: JobIdentity) -> Vec<&BatchJob> {
         let versions = self.keepable.range(([new.input, 0, 0], None, Reverse(usize::MAX))..);

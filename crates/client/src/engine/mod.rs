@@ -15,6 +15,7 @@
 //!   run              the steps for every job;  naming: input paths;  written_twice: conflicting outputs
 //!   changes          lists the changed files that make an update rerun jobs
 //!   changed_outputs  keeps a job if only its `--output` has changed
+//!   default_bash     matches a job in bash with the same one in `sh`
 //!   scripts          the paths at which a script expects its inputs
 //!   unsent_files     files that a command refers to, but that are not sent
 //!   terminal         what a command needs from the user's environment
@@ -39,6 +40,7 @@ mod changed_outputs;
 mod changes;
 pub mod checkpoints;
 pub mod command;
+mod default_bash;
 pub mod exchange;
 mod failing_workers;
 pub mod naming;
@@ -60,6 +62,7 @@ pub mod written_twice;
 
 use std::{fmt, io};
 
+pub use default_bash::DefaultBash;
 use mutirao_files::TreePath;
 use mutirao_files::after::DIRECTORY;
 use mutirao_os::PROGRAM;
@@ -198,6 +201,12 @@ pub enum Error {
          one run, repeat that batch's command with --update"
     )]
     WrittenTwice(BatchName, TreePath),
+    /// The batch has this job in `sh`. Keeping it may give another result than bash, and replacing it may repeat an edit.
+    #[error(
+        "the batch has this job in sh, but the default shell is bash, in which it may do something else; add --shell sh \
+         to keep such jobs, or --shell bash to run them again"
+    )]
+    RanInSh,
 }
 
 impl Error {
@@ -208,9 +217,11 @@ impl Error {
             Error::MarkOpenFailed(error) => *error,
             Error::Connection(error) | Error::EarlierMasterUnavailable(error) => error.into(),
             Error::Files(error) | Error::OwnInputs(error) => AskError::Files(error),
-            Error::Declined | Error::NoWorkerInLab(_) | Error::KeptJobUnreadable(_) | Error::WrittenTwice(..) => {
-                AskError::Files(io::Error::other(self))
-            }
+            Error::Declined
+            | Error::NoWorkerInLab(_)
+            | Error::KeptJobUnreadable(_)
+            | Error::WrittenTwice(..)
+            | Error::RanInSh => AskError::Files(io::Error::other(self)),
         }
     }
 }

@@ -70,6 +70,8 @@ pub struct BatchPlan {
     pub is_private: bool,
     /// Whether the run is an update that has no input files to compare, and so cannot detect edits.
     pub misses_edits: bool,
+    /// Which lines of the jobs run in bash only because that is the default.
+    pub default_bash: super::DefaultBash,
     /// Detects local files that the jobs refer to but do not receive.
     pub unsent_files: super::unsent_files::UnsentFileCheck,
     /// Describes the user's shell environment to the workers. `None` for library callers.
@@ -106,6 +108,7 @@ impl BatchPlan {
             confirm: None,
             is_private: false,
             misses_edits: false,
+            default_bash: Default::default(),
             unsent_files: Default::default(),
             survey: None,
             inherited: None,

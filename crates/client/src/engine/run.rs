@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::changes::InputChanges;
 use super::terminal::first_program;
-use super::{BatchMode, BatchPlan, EngineEvent, Error};
+use super::{BatchMode, BatchPlan, DefaultBash, EngineEvent, Error};
 use crate::Client;
 use crate::ask::AskError;
 use crate::batches::{BatchSummary, BatchUpdate, JobIdentity, OpenBatches, UpdateReport, discard_displaced};
@@ -147,7 +147,7 @@ impl BatchPlan {
             let mut draft = draft?;
             run.keep_private(&mut draft.options, draft.files.as_ref())?;
             let spec = draft.spec();
-            run.compare(&mut draft, &spec);
+            run.compare(&mut draft, &spec)?;
         }
         run.report_changes();
         Ok(run.update.map(|mut update| update.comparison.finish(true)).unwrap_or_default())
@@ -348,7 +348,7 @@ impl BatchRun {
         // This comes first, so that an update also takes back the permission of a waiting job that it keeps.
         self.keep_private(&mut draft.options, draft.files.as_ref())?;
         let spec = draft.spec();
-        if let Some(kept) = self.compare(draft, &spec) {
+        if let Some(kept) = self.compare(draft, &spec)? {
             return Ok(Some(kept));
         }
         draft.complete_setup(&self.plan);
@@ -429,10 +429,10 @@ impl BatchRun {
     }
 
     /// Computes the next job's identity. Returns the existing job to keep in its place, if any.
-    pub(super) fn compare(&mut self, draft: &mut JobDraft, spec: &CommandSpec) -> Option<JobId> {
+    pub(super) fn compare(&mut self, draft: &mut JobDraft, spec: &CommandSpec) -> Result<Option<JobId>, Error> {
         if let Some(job) = draft.done_by.take() {
             self.update.iter_mut().for_each(|update| update.comparison.keep(&job, draft.options.position()));
-            return Some(job);
+            return Ok(Some(job));
         }
         let shared = self.sharing.as_ref().map(|(sharing, _)| &sharing.shared).or(self.plan.shared.as_ref());
         let is_update = self.plan.is_update();
@@ -442,7 +442,7 @@ impl BatchRun {
         }
         let JobDraft { submit, options, input, content, files, .. } = draft;
         if !self.stores_identities {
-            return None;
+            return Ok(None);
         }
         if let Some(update) = &mut self.update {
             update.comparison.rescheduling.wanted = Some((submit.clone(), options.clone()));
@@ -451,12 +451,30 @@ impl BatchRun {
         let identify =
             |submit: &_, spec: &_| JobIdentity::for_command(spec, submit, options, input.as_deref(), &content);
         let own = identify(submit, spec);
+        let mut in_sh = None;
+        let bash = self.plan.default_bash;
+        if let Some(update) = &self.update
+            && bash != DefaultBash::default()
+            && !update.comparison.has_work(own)
+        {
+            let earlier = Submit { params: bash.params_in_sh(&submit.params), ..submit.clone() };
+            let earlier_spec = CommandSpec::parse(&earlier.params);
+            let identity = JobIdentity::for_command(&earlier_spec, &earlier, options, input.as_deref(), &content);
+            if update.comparison.has_work(identity) {
+                let is_private = spec.dir.is_none() && (shared.is_some() || files.is_some() || options.after.is_some());
+                if bash.changes_nothing(spec) {
+                    in_sh = Some(identity);
+                } else if bash.command && !is_private {
+                    return Err(Error::RanInSh);
+                }
+            }
+        }
         let mut versions = self.update.iter().flat_map(|update| update.comparison.with_other_command(own));
         let as_earlier = |job| self.output_matcher.identity(&mut self.master, job, (submit, spec), &identify);
-        let identity = versions.find_map(as_earlier).unwrap_or(own);
+        let identity = in_sh.or_else(|| versions.find_map(as_earlier)).unwrap_or(own);
         options.identity = own.to_name();
         self.changes.add(identity, files.as_ref(), self.update.as_mut().map(|update| &mut update.comparison));
-        self.update.as_mut()?.comparison.match_job(identity, options.position())
+        Ok(self.update.as_mut().and_then(|update| update.comparison.match_job(identity, options.position())))
     }
 
     fn report_changes(&self) {

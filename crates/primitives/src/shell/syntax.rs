@@ -187,7 +187,7 @@ impl<'a> ShellLexer<'a> {
 }
 
 /// Whether a new word starts right after the text `before`.
-pub(super) fn begins_word(before: &str) -> bool {
+fn begins_word(before: &str) -> bool {
     let earlier = before.strip_suffix([' ', '\t', '\n', ';', '&', '|', '(', '`']);
     before.is_empty() || earlier.is_some_and(|earlier| !earlier.ends_with('\\'))
 }

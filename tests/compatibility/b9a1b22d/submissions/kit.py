@@ -166,6 +166,10 @@ def install_programs(binary: str, library_program: str | None) -> None:
             (BASE / "bin" / name).symlink_to(os.path.abspath(path))
     shutil.copytree(PACKAGE, BASE / "python/mutirao", ignore=shutil.ignore_patterns("__pycache__"))
     (BASE / "tmp").mkdir()
+    (BASE / "without-bash").mkdir()
+    for program in Path("/usr/bin").iterdir():
+        if program.name != "bash":
+            (BASE / "without-bash" / program.name).symlink_to(program)
 
 
 def make_home(cases: list[Case]) -> None:
@@ -235,8 +239,11 @@ def run(case: Case, leaves_calls: bool = False) -> list[str]:
         "UPDATE": f"--batch {case.name} --update",
         "LEAVE_CALLS": "1" if leaves_calls else "",
     }
+    if not has_calls(case):
+        # The default shell of 0.4.0 was sh, which today is that of a user without bash.
+        variables["PATH"] = f"{BASE}/bin:{BASE}/without-bash"
     script = "\n".join([PRELUDE, *case.commands])
-    words = ["timeout", str(PATIENCE_SECONDS), "bash", "-eo", "pipefail", "-c", script]
+    words = ["timeout", str(PATIENCE_SECONDS), "/bin/bash", "-eo", "pipefail", "-c", script]
     done = subprocess.run(words, cwd=directory, env=variables, input="", capture_output=True, encoding="utf-8")
     printed = [f"> {line}".rstrip() for line in done.stdout.splitlines()]
     return [*printed, f"exit code {done.returncode}", *done.stderr.splitlines()] if done.returncode else printed
