@@ -128,7 +128,7 @@ pub(super) enum WatchdogReport {
     /// The first process has exited, but others are still running.
     FirstEnded,
     /// The tree has ended. This report is final.
-    Ended(TreeEnd),
+    Ended(Box<TreeEnd>),
 }
 
 /// How a tree has ended, as its watchdog saw it.

@@ -155,7 +155,7 @@ impl TreeWatchdog {
             ..
         } = tree;
         let findings = sandboxed.map(ActiveSandbox::finish).unwrap_or_default();
-        WatchdogReport::Ended(TreeEnd {
+        WatchdogReport::Ended(Box::new(TreeEnd {
             status,
             stopped,
             killed: killed_at.is_some(),
@@ -168,7 +168,7 @@ impl TreeWatchdog {
             busy_threads: meter.as_ref().map_or(0, UsageMeter::busy_threads),
             breach: exceeded_limit,
             findings,
-        })
+        }))
     }
 
     fn report_start(&self, tree: &mut WatchedTree) {
