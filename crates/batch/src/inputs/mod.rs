@@ -9,6 +9,7 @@ mod lists;
 mod preamble;
 mod records;
 mod rows;
+mod spreadsheet;
 mod template;
 mod text_lines;
 
@@ -29,6 +30,7 @@ pub use template::{CommandText, PathTemplate};
 use self::commands::CommandInputs;
 use self::lists::Combinations;
 use self::rows::CsvRows;
+use self::spreadsheet::DataRows;
 use self::template::{CommandTemplate, InputKind, SLOT_ADVICE};
 
 /// The most inputs that the lists after `:::` may give. More are almost certainly a mistyped range.
@@ -178,7 +180,7 @@ impl EachInputs {
             }
             Box::new(file)
         };
-        let mut rows = CsvRows::new(source, &command.columns()).map_err(&with_context)?;
+        let rows = CsvRows::new(source, &command.columns()).map_err(&with_context)?;
         let names = rows.names.clone();
         // A numeric column name suggests that the first row is data, not a header. The exception is the column's own
         // number, which is the name that an unnamed column gets.
@@ -190,18 +192,9 @@ impl EachInputs {
                 "the first row has numbers, but is used as the header, so no job is run for it".to_owned(),
             ));
         }
-        // A table from a pipe can be checked only after its last row has been read.
-        let unchecked =
-            if total.is_none() { Some(CommandTemplate::new(command, InputKind::Table, &names)?) } else { None };
-        let values = iter::from_fn(move || {
-            let row = rows.next();
-            if row.is_none()
-                && let Some(template) = &unchecked
-            {
-                warn_about_summary_rows(&rows, template);
-            }
-            Some(row?.map_err(&with_context))
-        });
+        let template = CommandTemplate::new(command, InputKind::Table, &names)?;
+        let rows = DataRows::new(rows, |column| template.uses(column, names.len()));
+        let values = rows.map(move |row| row.map_err(&with_context));
         Ok(EachInputs { total, ..EachInputs::new(command, InputKind::Table, names, values.fuse())? })
     }
 
@@ -279,27 +272,13 @@ fn with_parallel_variables(line: String, number: u64, shell: Shell) -> Result<St
     }
 }
 
-fn warn_about_summary_rows(rows: &CsvRows<impl Read>, template: &CommandTemplate) {
-    for warning in rows.summary_row_warnings(|column| template.uses(column, rows.names.len())) {
-        warn(&format!("--csv: {warning}"));
-    }
-}
-
 fn count_rows(file: &File, command: CommandText<'_>) -> Result<u64, String> {
-    let mut rows = CsvRows::new(file, &command.columns())?;
-    let count = rows.try_fold(0, |count, row| row.map(|_| count + 1))?;
-    if let Ok(template) = CommandTemplate::new(command, InputKind::Table, &rows.names) {
-        warn_about_summary_rows(&rows, &template);
-    }
-    if let Some(number) = rows.decimal_comma {
-        warn(&format!("values such as {number} are passed on with their comma; most programs expect a decimal point"));
-    }
-    Ok(count)
-}
-
-fn is_decimal_comma(value: &[u8]) -> bool {
-    let mut halves = value.strip_prefix(b"-").unwrap_or(value).split(|byte| *byte == b',');
-    halves.clone().count() == 2 && halves.all(|half| !half.is_empty() && half.iter().all(u8::is_ascii_digit))
+    let rows = CsvRows::new(file, &command.columns())?;
+    let width = rows.names.len();
+    // The caller reports a mistake in the command, which is not the table's fault.
+    let template = CommandTemplate::new(command, InputKind::Table, &rows.names).ok();
+    let is_used = |column| template.as_ref().is_some_and(|template| template.uses(column, width));
+    DataRows::new(rows, is_used).try_fold(0, |count, row| row.map(|_| count + 1))
 }
 
 /// Fails for a value that is neither text in UTF-8 nor the name of a file that exists here.

@@ -9,11 +9,21 @@ use std::vec;
 use csv_core::{ReadFieldResult, ReaderBuilder, Terminator};
 use mutirao_wire::{MAX_JSON_BYTES, quote};
 
+use super::spreadsheet::has_decimal_comma;
 use super::text_lines::{TextLine, TextLines};
-use super::{InputValues, check_encoding, is_decimal_comma, preamble};
+use super::{InputValues, check_encoding, preamble};
 
 /// The candidate separators. If several are equally frequent in the first row, the last in this list wins.
 pub(super) const SEPARATORS: [u8; 4] = *b"|,;\t";
+
+/// One row, with a value for every column.
+#[derive(Debug)]
+pub(super) struct TableRow {
+    pub(super) line: u64,
+    pub(super) fields: InputValues,
+    /// For each field, whether it was written in quotes.
+    pub(super) quoted: Vec<bool>,
+}
 
 /// The rows of a table that are not empty, each with a value for every column.
 #[derive(Debug)]
@@ -22,18 +32,11 @@ pub(super) struct CsvRows<R> {
     lookahead: vec::IntoIter<TextLine>,
     lines: TextLines<R>,
     /// The field separator. `None` for a single column, in which a decimal comma needs no quotes.
-    separator: Option<u8>,
+    pub(super) separator: Option<u8>,
     parser: csv_core::Reader,
     /// Whether the first row has blanks around its separators, as in a table that was typed by hand.
     is_padded: bool,
     pub(super) names: Vec<String>,
-    /// The first value that may be a number with a decimal comma.
-    pub(super) decimal_comma: Option<String>,
-    count: u64,
-    /// For each column, the number of rows in which it is empty.
-    empty_counts: Vec<u64>,
-    /// The line numbers of the first and the latest row, each with its empty columns.
-    edge_rows: Vec<(u64, Vec<usize>)>,
 }
 
 impl<R: Read> CsvRows<R> {
@@ -49,10 +52,6 @@ impl<R: Read> CsvRows<R> {
             parser: csv_core::Reader::default(),
             is_padded: false,
             names: Vec::new(),
-            decimal_comma: None,
-            count: 0,
-            empty_counts: Vec::new(),
-            edge_rows: Vec::new(),
         };
         let mut stated = None;
         while let Some(line) = rows.next_line()? {
@@ -84,34 +83,9 @@ impl<R: Read> CsvRows<R> {
         self.lookahead.next().map(Ok).or_else(|| self.lines.next()).transpose().map_err(|error| error.to_string())
     }
 
-    /// Warns about a first or last row that seems to hold units or totals: it has an empty cell in a column that the
-    /// command uses and that all the rows in between fill. Call this after reading the last row.
-    pub(super) fn summary_row_warnings(&self, is_used: impl Fn(usize) -> bool) -> Vec<String> {
-        let is_odd = |column: &&usize| {
-            let at_ends = self.edge_rows.iter().filter(|(_, empty)| empty.contains(column)).count() as u64;
-            is_used(**column) && self.empty_counts[**column] == at_ends && self.count >= at_ends + 2
-        };
-        let warning = |(line, empty): &(u64, Vec<usize>)| {
-            let name = quote(&self.names[*empty.iter().find(is_odd)?], 40);
-            Some(format!(
-                "line {line} has no value for `{name}`, but gets a job; remove the line if it holds totals or units"
-            ))
-        };
-        self.edge_rows.iter().filter_map(warning).collect()
-    }
-
-    fn count_empty(&mut self, line: u64, fields: &InputValues) {
-        let empty = Vec::from_iter((0..fields.len()).filter(|column| fields[*column].trim_ascii().is_empty()));
-        self.count += 1;
-        self.empty_counts.resize(fields.len(), 0);
-        empty.iter().for_each(|column| self.empty_counts[*column] += 1);
-        self.edge_rows.truncate(1);
-        self.edge_rows.push((line, empty));
-    }
-
     fn name_columns(&mut self, text: Vec<u8>, line: u64) -> Result<(), String> {
         self.is_padded = text.windows(2).any(|pair| Some(pair[0]) == self.separator && pair[1] == b' ');
-        let mut fields = self.split(text, line)?;
+        let mut fields = self.split(text, line)?.fields;
         while fields.pop_if(|name| name.trim_ascii().is_empty()).is_some() {}
         for (field, number) in fields.iter().zip(1..) {
             let name = match String::from_utf8_lossy(field).trim() {
@@ -139,9 +113,9 @@ impl<R: Read> CsvRows<R> {
         Ok(())
     }
 
-    /// The fields of the row that begins with `text`, which ends with a line break and is not blank.
-    fn split(&mut self, mut text: Vec<u8>, line: u64) -> Result<InputValues, String> {
-        let mut fields = Vec::new();
+    /// The row that begins with `text`, which ends with a line break and is not blank.
+    fn split(&mut self, mut text: Vec<u8>, line: u64) -> Result<TableRow, String> {
+        let mut row = TableRow { line, fields: Vec::new(), quoted: Vec::new() };
         let mut at = 0;
         loop {
             let blanks = text[at..].iter().take_while(|byte| **byte == b' ').count();
@@ -170,20 +144,21 @@ impl<R: Read> CsvRows<R> {
                 field = field.trim_ascii().to_vec();
             }
             check_encoding(&field, line)?;
-            fields.push(field);
+            row.fields.push(field);
+            row.quoted.push(is_quoted);
             if is_last {
-                return Ok(fields);
+                return Ok(row);
             }
         }
     }
 
-    fn read(&mut self) -> Result<Option<InputValues>, String> {
+    fn read(&mut self) -> Result<Option<TableRow>, String> {
         while let Some(line) = self.next_line()? {
             if line.bytes.trim_ascii().is_empty() {
                 continue;
             }
             let is_split = self.separator.is_none() && separator(&line.bytes).is_some_and(|found| found != b'|');
-            if is_split && !is_decimal_comma(&line.bytes) {
+            if is_split && !has_decimal_comma(&String::from_utf8_lossy(&line.bytes)) {
                 return Err(format!(
                     "line {} has several fields, but the first row has only `{}`; remove any lines above the names of \
                      the columns, or put this value in quotes",
@@ -191,30 +166,26 @@ impl<R: Read> CsvRows<R> {
                     quote(&self.names.concat(), 40)
                 ));
             }
-            let mut fields = self.split([&line.bytes[..], b"\n"].concat(), line.number)?;
-            let used = fields.iter().rposition(|field| !field.trim_ascii().is_empty());
+            let mut row = self.split([&line.bytes[..], b"\n"].concat(), line.number)?;
+            let used = row.fields.iter().rposition(|field| !field.trim_ascii().is_empty());
             let Some(last) = used else { continue };
             let columns = self.names.len();
-            if last >= columns || fields.len() < columns {
+            if last >= columns || row.fields.len() < columns {
                 let names = quote(&self.names.join(", "), 200);
                 let line = line.number;
-                let count = fields.len();
+                let count = row.fields.len();
                 return Err(format!("line {line} has {count} fields, but the first row names {columns}: {names}"));
             }
-            fields.truncate(columns);
-            self.count_empty(line.number, &fields);
-            if self.decimal_comma.is_none() {
-                let number = fields.iter().find(|field| is_decimal_comma(field));
-                self.decimal_comma = number.map(|number| String::from_utf8_lossy(number).into_owned());
-            }
-            return Ok(Some(fields));
+            row.fields.truncate(columns);
+            row.quoted.truncate(columns);
+            return Ok(Some(row));
         }
         Ok(None)
     }
 }
 
 impl<R: Read> Iterator for CsvRows<R> {
-    type Item = Result<InputValues, String>;
+    type Item = Result<TableRow, String>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.read().transpose()
@@ -246,7 +217,7 @@ mod tests {
     fn read(text: &[u8]) -> Result<Vec<String>, String> {
         let rows = CsvRows::new(text, &[])?;
         let names = rows.names.join("|");
-        [Ok(names)].into_iter().chain(rows.map(|row| Ok(String::from_utf8(row?.join(&b'|')).unwrap()))).collect()
+        [Ok(names)].into_iter().chain(rows.map(|row| Ok(String::from_utf8(row?.fields.join(&b'|')).unwrap()))).collect()
     }
 
     #[test]
@@ -273,19 +244,6 @@ mod tests {
             assert_eq!(read(format!("a,b\n1,{long}\n").as_bytes()).unwrap()[1], format!("1|{long}"));
             assert_eq!(read(format!("a,b\n1,\"{long}\n\n\"\n").as_bytes()).unwrap()[1], format!("1|{long}\n\n"));
         }
-    }
-
-    #[test]
-    fn rows_of_units_and_totals_are_noticed() {
-        let odd = |text: &str, used: usize| {
-            let mut rows = CsvRows::new(text.as_bytes(), &[]).unwrap();
-            assert!(rows.all(|row| row.is_ok()));
-            rows.summary_row_warnings(|column| column == used)
-        };
-        let table = "name,mass\n,kg\na,1\nb,2\n,3\n";
-        assert!(matches!(&odd(table, 0)[..], [units, totals] if units.contains("line 2") && totals.contains("line 5")));
-        assert_eq!(odd(table, 1), [""; 0]);
-        assert_eq!(odd("name,mass\na,1\n,2\nb,2\n,3\n", 0), [""; 0]);
     }
 
     #[test]
