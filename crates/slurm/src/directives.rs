@@ -38,16 +38,15 @@ impl SbatchDirectives {
     }
 
     /// Suggests the equivalent command. `line` is the shell line that runs the script, or `None` if each job has a
-    /// different command line.
-    pub fn advice(&self, line: Option<&str>) -> String {
-        let options = self.job_options().join(" ");
+    /// different command line. `has_project` says that the user has given `--project`.
+    pub fn advice(&self, line: Option<&str>, has_project: bool) -> String {
+        let project = if has_project { "--project " } else { "" };
+        let options = format!("{project}{}", self.job_options().join(" "));
         let mut advice = match (line, self.options.value("array", "-a")) {
             (None, _) => format!("The equivalent command is:\n  mutirao each {options} COMMAND ::: INPUTS"),
             (Some(line), None) => {
                 let line = shell_word(&self.full_line(line, "0"));
-                format!(
-                    "The equivalent command is:\n  mutirao submit --workdir \"$PWD\" {options} --shell sh -- {line}"
-                )
+                format!("The equivalent command is:\n  mutirao submit {options} --shell sh -- {line}")
             }
             (Some(line), Some(array)) => {
                 let (ranges, max_parallel) = array.split_once('%').unwrap_or((array, ""));
@@ -92,7 +91,10 @@ impl SbatchDirectives {
         let memory =
             options.memory().or_else(|| parse_size(options.value("mem-per-cpu", "")?)?.checked_mul(slots.into()));
         let words = [
-            (options.value("export", "") != Some("NONE")).then(|| "--inherit-env".to_owned()),
+            Some(
+                if options.value("export", "") == Some("NONE") { "--inherit-env=false" } else { "--inherit-env" }
+                    .to_owned(),
+            ),
             (slots > 1).then(|| format!("--slots {slots}")),
             memory.map(|bytes| format!("--memory {}M", bytes.div_ceil(1 << 20))),
             options.time().map(|time| format!("--job-timeout {}m", time.as_secs() / 60)),
@@ -205,7 +207,7 @@ mod tests {
 
     fn advice(header: &str) -> Option<String> {
         let script = format!("#!/bin/sh\n\n{header}\necho $SLURM_ARRAY_TASK_COUNT\n#SBATCH --mem=9T");
-        Some(SbatchDirectives::parse("jobs/a.sh", &script)?.advice(Some("sh a.sh")))
+        Some(SbatchDirectives::parse("jobs/a.sh", &script)?.advice(Some("sh a.sh"), true))
     }
 
     #[test]
@@ -216,6 +218,8 @@ mod tests {
             ("-t 1-0 --gres=gpu:a100:2\r", "--job-timeout 1440m --needs gpu=2"),
             ("-a 1-3,7,10-15:2%4", "--jobs 4 --env SLURM_ARRAY_TASK_COUNT=7"),
             ("-a 1-3,7,10-15:2%4", "={}; sh a.sh' ::: 1..3 7 $(seq 10 2 15)"),
+            ("-a 1", "mutirao each --project --inherit-env --env"),
+            ("--export=NONE", "mutirao submit --project --inherit-env=false --env"),
             ("-a 3-1:0", "::: INDICES"),
             ("-J fit -a 1 -o log/%x_%A_%a.out", r#"> log/fit_"$JOB_ID"_{}.out 2>&1"#),
             ("-a 1 -o %03a%%.out", "> $(printf %03d {})%.out 2>&1"),
@@ -232,6 +236,6 @@ mod tests {
     fn a_script_is_still_found_after_the_change_of_directory() {
         let directives = SbatchDirectives::parse("a b", "#SBATCH --chdir=run -o log").unwrap();
         assert_eq!(directives.full_line("sh 'a b' c", "0"), r#"cd run && sh "$OLDPWD"/'a b' c > log 2>&1"#);
-        assert!(directives.advice(None).ends_with("leaves out --chdir, -o."));
+        assert!(directives.advice(None, false).ends_with("leaves out --chdir, -o."));
     }
 }

@@ -125,6 +125,9 @@ fn parse_dependency(text: &str) -> Result<ServiceName, InvalidInput> {
     let mut words = text.split_whitespace();
     match [words.next(), words.next()] {
         [Some(id), Some(status)] if is_status(status) => parse_name(id),
+        _ if text.contains(',') => {
+            Err("expected one job or batch; repeat the option for each, as in --after a --after b".into())
+        }
         _ => parse_name(text),
     }
 }

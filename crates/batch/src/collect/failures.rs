@@ -66,6 +66,8 @@ enum Remedy {
     None,
     /// The shell could not run the command, and a retry would run the same one.
     CorrectCommand,
+    /// The shell could not parse the command.
+    CorrectSyntax,
     /// The job did not end by itself, so a retry may succeed as it is.
     Rerun,
     /// The command failed, and a retry sees the user's edits.
@@ -105,6 +107,9 @@ impl FailureLog {
                 (Cause::Other, _) if job.info.is_shell && job.result.is_none() => Remedy::None,
                 (_, CollectedStatus::Known(JobStatus::Nok)) => match job.result.and_then(exit_code) {
                     Some(126 | 127) => Remedy::CorrectCommand,
+                    Some(2) if job.result.and_then(last_stderr_line).is_some_and(|line| is_syntax_error(&line)) => {
+                        Remedy::CorrectSyntax
+                    }
                     _ if job.info.sees_edits || !job.info.is_shell => Remedy::FixAndRerun,
                     _ => Remedy::SendEdits,
                 },
@@ -171,6 +176,9 @@ impl FailureLog {
                 let remedy = format!("correct it, or send it with {how}, and submit the jobs again");
                 return Some(format!("a program was not found or is not executable; {remedy}"));
             }
+            (Remedy::CorrectSyntax, _) => {
+                return Some("the command has a syntax error; correct it, and submit the jobs again".to_owned());
+            }
             (_, Some(Rerun::RepeatUpdate)) => ", with any edits to your files: repeat this command".to_owned(),
             (Remedy::Rerun, _) => format!(" (add --job-timeout or --memory if they need more): {retry} --failed{wait}"),
             (Remedy::FixAndRerun, _) => format!(", once the cause is fixed: {retry} --failed{wait}"),
@@ -179,6 +187,13 @@ impl FailureLog {
         };
         Some(format!("to run the failed jobs again{how}"))
     }
+}
+
+/// Whether bash or dash says that it cannot parse the command itself. For a script, which the user can edit before a
+/// retry, they name the file instead.
+fn is_syntax_error(line: &str) -> bool {
+    let (program, rest) = line.split_once(": ").unwrap_or_default();
+    rest.starts_with("-c: line ") || program.rsplit('/').next() == Some("sh") && rest.contains(": Syntax error: ")
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
@@ -191,4 +206,17 @@ fn input_of(job: &FinishedJob<'_>) -> String {
     let values = row.as_ref().and_then(inputs_in).unwrap_or_default().into_iter().map(|(_, value)| value);
     let text = Vec::from_iter(values).join(" ");
     quote(if text.is_empty() { &job.info.text } else { &text }, MAX_INPUT_CHARS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_syntax_error_of_the_command_is_told_from_that_of_a_script() {
+        assert!(is_syntax_error("bash: -c: line 1: `echo (a'"));
+        assert!(is_syntax_error("/bin/sh: 1: Syntax error: Unterminated quoted string"));
+        assert!(!is_syntax_error("fit.sh: line 3: syntax error: unexpected end of file"));
+        assert!(!is_syntax_error("fit.sh: 3: Syntax error: end of file unexpected"));
+    }
 }

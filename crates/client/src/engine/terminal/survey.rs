@@ -164,7 +164,7 @@ impl TerminalSurvey {
         let advice = if spec.env.contains_key(JOB_NAME) {
             "Only the options of this command apply.".to_owned()
         } else {
-            directives.advice(is_only_job.then_some(&line))
+            directives.advice(is_only_job.then_some(&line), spec.project.is_some())
         };
         Some(format!("warning: the #SBATCH lines of {} are ignored. {advice}", directives.file))
     }
