@@ -1,6 +1,6 @@
 //! The arguments of `mutirao each` that specify the command and its inputs.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 
@@ -34,6 +34,19 @@ pub(crate) struct InputArgs {
 }
 
 impl InputArgs {
+    /// Whether the inputs, or some of them, come from standard input.
+    pub(super) fn reads_stdin(&self, parallel: &ParallelArgs) -> bool {
+        let is_stdin = |word: &OsStr| word == "-" || word == "/dev/stdin";
+        if let Some(path) = &self.csv {
+            return is_stdin(path.as_os_str());
+        }
+        let words = self.command.iter().map(OsStr::new).chain(self.lists.iter().map(OsString::as_os_str));
+        let mut files = words.skip_while(|word| !word.to_string_lossy().starts_with(FILES));
+        self.lists.is_empty() && parallel.arg_file.is_empty()
+            || parallel.arg_file.iter().any(|file| is_stdin(file))
+            || files.any(is_stdin)
+    }
+
     /// Opens the inputs for lazy reading. All errors are user errors in the command or its inputs.
     pub(super) fn open(&self, shell: Shell, parallel: &ParallelArgs) -> Result<EachInputs, InvalidInput> {
         let layout = parallel.layout(self.null);

@@ -23,6 +23,7 @@ use std::path::PathBuf;
 use clap::Args;
 use mutirao_batch::inputs::{EachInput, Shell};
 use mutirao_cli_support::{CliResult, CommandError};
+use mutirao_client::engine::piped_input::has_piped_input;
 use mutirao_client::engine::spill_map::SpillMap;
 use mutirao_client::engine::{BatchPlan, BatchRun, DefaultBash};
 use mutirao_os::PROGRAM;
@@ -149,6 +150,9 @@ pub(crate) fn run(mut args: EachArgs) -> CliResult {
     args.job.find_project()?;
     args.output_dir = args.output_dir.map(|dir| args.job.project.locate(&dir));
     args.job.complete(&mut args.files.input, &args.files.dataset).map_err(CommandError::usage)?;
+    if args.returns_files() {
+        args.files.output.push(".".into());
+    }
     let (mut inputs, total, mut paths) = args.open().map_err(unsent)?;
     if args.dry_run && !args.job.update {
         return print_commands(inputs, &args);
@@ -217,6 +221,8 @@ impl EachArgs {
         let mut plan =
             self.job.plan(&self.request.to, self.again, !self.files.input.is_empty() || !self.files.dataset.is_empty());
         plan.total = total;
+        plan.survey.iter_mut().for_each(|survey| survey.refuses_copy = self.workdir.is_none());
+        plan.withholds_input = !self.inputs.reads_stdin(&self.parallel) && has_piped_input();
         plan.default_bash = DefaultBash { command: self.has_default_bash(), setup: self.has_default_bash() };
         plan.max_running = self.jobs.map(|limit| limit as u64);
         plan.stores_limit = self.detach;
@@ -224,6 +230,24 @@ impl EachArgs {
         plan.discards_files = !self.files.discard.is_empty();
         self.share_inputs(&mut plan, paths)?;
         Ok(plan)
+    }
+
+    /// Whether the jobs run in private directories, and their files have no destination, so that they are merged as
+    /// with `--output .`. A named or detached batch is a destination: it keeps them for `--after` and `batch results`.
+    fn returns_files(&self) -> bool {
+        let options = self.job.options();
+        // A path that begins with a placeholder may turn out to be absolute.
+        let is_sent = |path: &PathBuf| path.is_relative() && !path.to_string_lossy().starts_with('{');
+        let is_private = !self.files.input.is_empty()
+            || self.files.dataset.iter().any(is_sent)
+            || options.after.is_some()
+            || !self.job.table.checkpoints.is_empty();
+        let has_destination = self.job.project.get().is_some()
+            || !self.files.output.is_empty()
+            || self.output_dir.is_some()
+            || options.batch.is_some()
+            || self.detach;
+        is_private && self.workdir.is_none() && !has_destination
     }
 
     /// Reads the inputs that all jobs get, if they have directories of their own.

@@ -142,6 +142,16 @@ impl SubmitFileArgs {
         self.input.push(".".into());
     }
 
+    /// Whether these options give the job a private directory.
+    pub(super) fn needs_private_directory(&self) -> bool {
+        !self.input.is_empty() || self.dataset.iter().any(|path| path.is_relative()) || self.has_outputs()
+    }
+
+    /// Whether these options consume standard input.
+    pub(super) fn reads_stdin(&self) -> bool {
+        self.input.iter().chain(&self.params_file).any(|path| is_dash(path))
+    }
+
     /// The paths of `--input` and `--output`.
     pub(crate) fn paths(&self) -> Vec<PathBuf> {
         [&self.input[..], &self.output].concat()

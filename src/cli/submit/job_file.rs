@@ -186,7 +186,7 @@ impl<'a> JobFile<'a> {
         let mut text = SpoolingReader::new(TextDecoder::new(source));
         let mut reader = JobFileReader::new(&mut text);
         let mut stats = JobFileStats::default();
-        let saved = &args.files.saved(&args.job);
+        let saved = &args.files.saved(&args.job, false);
         let incidental = inputs.exclude_saved_outputs(saved);
         let mut misplaced = None;
         plan.batches.clear();

@@ -1,6 +1,7 @@
 //! `mutirao submit`: submits one job, or a file of jobs.
 
 pub(super) mod after;
+mod directory;
 pub(super) mod files;
 pub(super) mod hints;
 pub(super) mod interruption;
@@ -24,15 +25,18 @@ use mutirao_client::advisor::{AdvisorOptions, JobAdvisor};
 use mutirao_client::ask::{AskError, NodeReply, RequestChannel};
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::command::CommandOptions;
+use mutirao_client::engine::piped_input::has_piped_input;
 use mutirao_client::engine::written_twice::WrittenTwice;
 use mutirao_client::engine::{BatchPlan, DefaultBash, JobDraft, long_output_set, new_key, single};
 use mutirao_client::files::edits::{EditCandidate, EditTracker};
+use mutirao_client::files::inputs::InputFiles;
+use mutirao_client::files::is_dash;
 use mutirao_client::files::merge::OutputMerge;
 use mutirao_client::files::saved::{OutputKind, SavedOutputs};
 use mutirao_client::job_output::{Following, OutputWriter};
 use mutirao_client::waiting::{JobWaiter, check_no_worker, rerun_note};
 use mutirao_conventions::software;
-use mutirao_files::attached::WHOLE_DIRECTORY;
+use mutirao_files::attached::{OutputsSummary, WHOLE_DIRECTORY};
 use mutirao_os::PROGRAM;
 use mutirao_wire::batch::digest;
 use mutirao_wire::command::CommandSpec;
@@ -71,7 +75,7 @@ pub(crate) struct SubmitArgs {
     #[arg(long, value_parser = work::shell_parser(), requires = "command", conflicts_with_all = ["params", "params_file", "file"])]
     shell: Option<Shell>,
 
-    /// Working directory on the worker; workers without it are skipped [default: ., the worker's own]
+    /// Working directory on the worker; . is the worker's own [default: the current directory]
     #[arg(long, value_name = "DIR", requires = "command",
           conflicts_with_all = ["input", "output", "output_dir", "dataset", "checkpoint", "setup_input", "params", "file"])]
     workdir: Option<String>,
@@ -206,14 +210,15 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
     }
     let mut plan = args.plan();
     let project = args.job.project.get();
-    let mut saved = args.files.saved(&args.job);
+    let mut saved = args.files.saved(&args.job, args.returns_files());
     // The records of merges and edits must not depend on the default shell, or an edit could be applied twice.
     let params = args.default_bash().params_in_sh(&submit.params);
-    saved.merging_command = project.map(|project| digest([params.as_str(), &project.dir.to_string()]));
+    let below_root = project.map(|project| project.dir.to_string()).unwrap_or_default();
+    saved.merging_command = args.merges().then(|| digest([params.as_str(), &below_root]));
     let saved = &saved;
     let line = &args.command.join(" ");
     let edits = args.edits(&params, saved);
-    if project.is_some() && plan.options.batch.is_none() {
+    if args.merges() && plan.options.batch.is_none() {
         // Undoing a merge, or finishing it later, needs a batch.
         plan.options.batch = BatchName::new(format!("submit-{}", plan.record.short_id()));
         plan.batches.extend(plan.options.batch.clone());
@@ -242,15 +247,21 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
             return Ok(code);
         }
     }
-    let merge = project.zip(draft.files.as_ref()).map(|(project, inputs)| {
-        saved.files.set_project();
+    let merge = args.merges().then(|| {
         let merge = OutputMerge::default();
-        merge.start(&plan.record.run, inputs, &draft.content, &[]);
-        merge.set_project(project);
+        merge.start(&plan.record.run, draft.files.as_ref().unwrap_or(&InputFiles::default()), &draft.content, &[]);
+        if let Some(project) = project {
+            saved.files.set_project();
+            merge.set_project(project);
+        }
         merge
     });
     if let Some(batch) = &draft.options.batch {
-        saved.files.start_run(batch, &plan.record.run, draft.files.is_none() && draft.options.after.is_none());
+        saved.files.start_run(
+            batch,
+            &plan.record.run,
+            !args.merges() && draft.files.is_none() && draft.options.after.is_none(),
+        );
     }
     if merge.is_some() && args.key.is_none() {
         // A later command recognises the job of this merge by the start of its key.
@@ -322,6 +333,8 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
     };
     let has_ended = |reply: &NodeReply| matches!(&reply.message.body, Body::JobAnswer(it) if it.job.status.is_ended());
     let is_unfinished = outcome.as_ref().is_ok_and(|reply| !has_ended(reply));
+    let summary = outcome.as_ref().ok().and_then(result_of).and_then(OutputsSummary::from_result);
+    let has_left_files = !saving.is_wanted() && summary.is_some_and(|files| files.count > 0);
     let rest = |outcome, streamed| format_result(args, outcome, streamed);
     let shown = match args.time_limit() {
         Some(_) => saving.finish(&master, outcome, args.json, printed.has_output(), rest),
@@ -334,6 +347,11 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
         if is_unfinished {
             eprintln!("to merge the job's changes later: {PROGRAM} batch results {batch} --wait");
         }
+    }
+    if has_left_files && let Some(batch) = &draft.options.batch {
+        eprintln!(
+            "note: the job's files are kept with its batch; to save them: {PROGRAM} batch results {batch} --output-dir DIR"
+        );
     }
     if let Some(signal) = signal {
         make::die_of(signal);
@@ -392,7 +410,9 @@ fn draft(args: &SubmitArgs, submit: Submit, plan: &BatchPlan, saved: &SavedOutpu
     if plan.options.batch.is_some() && (are_sent || plan.options.after.is_some()) {
         draft.content = inputs.digest();
     }
-    draft.files = are_sent.then_some(inputs);
+    // Without a file set of its own, a job with a setup runs in a directory from which nothing is collected.
+    let collects_files = args.job.has_setup() && args.has_private_directory() && draft.options.after.is_none();
+    draft.files = (are_sent || collects_files).then_some(inputs);
     if args.is_shell() && plan.wait.is_none() {
         // Nobody is streaming the output, so store it in full: a dependent job would fail on truncated output.
         draft.options.files.get_or_insert_with(long_output_set);
@@ -434,7 +454,10 @@ impl SubmitArgs {
         let mut plan =
             self.job.plan(&self.to, self.again, !self.files.input.is_empty() || !self.files.dataset.is_empty());
         plan.unsent_files.outputs.clone_from(&self.files.output);
-        plan.survey.iter_mut().for_each(|survey| survey.refuses_copy = self.for_make);
+        plan.survey.iter_mut().for_each(|survey| survey.refuses_copy = self.for_make || self.workdir.is_none());
+        plan.has_default_dir = self.has_default_dir();
+        let reads_stdin = self.files.reads_stdin() || self.file.as_deref().is_some_and(is_dash);
+        plan.withholds_input = !reads_stdin && has_piped_input();
         plan.wait = self.time_limit();
         plan.default_bash = self.default_bash();
         plan.max_running = self.jobs;
@@ -469,8 +492,8 @@ impl SubmitArgs {
             (None, []) => Json::null(),
             (None, command) if target.is_shell() => {
                 let mut spec = CommandSpec::new(self.in_shell(command)?);
-                spec.dir = self.workdir.as_deref().map(work::workdir).transpose()?;
-                spec.outputs.extend(self.job.project.get().map(|_| WHOLE_DIRECTORY.to_owned()));
+                spec.dir = self.directory()?;
+                spec.outputs.extend(self.merges().then(|| WHOLE_DIRECTORY.to_owned()));
                 spec.to_params()
             }
             (None, _) => {
@@ -546,7 +569,7 @@ fn send(
         }
     };
     let advise = |master: &Connection, id: &JobId| {
-        let has_software = merge.is_some()
+        let has_software = args.job.project.get().is_some()
             || software::is_needed(&mutirao_wire::Needs::for_job(&draft.submit, Some(&draft.options)))
             || software::runs_default_python(&draft.submit.params);
         // A job that ends quickly needs no note about neighbours, and is not slowed down by asking.
@@ -631,6 +654,12 @@ mod tests {
         parsed(words).unwrap_or_else(|error| panic!("{words:?}: {error}"))
     }
 
+    fn params_without_dir(args: &SubmitArgs) -> String {
+        let mut spec = CommandSpec::parse(&args.submit().unwrap().params);
+        spec.dir = None;
+        spec.to_params().to_string()
+    }
+
     fn answer(status: JobStatus, result: Option<&str>) -> ScriptStep {
         let job = JobView { result: result.and_then(Json::new), ..job(status) };
         ScriptStep::Answer(Body::JobAnswer(Box::new(JobAnswer {
@@ -689,6 +718,27 @@ mod tests {
     }
 
     #[test]
+    fn a_command_runs_in_the_current_directory_or_returns_its_files() {
+        let here = std::env::current_dir().unwrap();
+        for (line, dir, is_merged) in [
+            ("--wait -- ls", here.to_str(), false),
+            ("-- sh -c echo>a", here.to_str(), false),
+            ("--wait -- echo a", None, false),
+            ("--workdir . -- ls", Some("."), false),
+            ("--wait --input a -- ls", None, true),
+            ("--wait --setup make -- ls", None, true),
+            ("--wait --after b -- ls", None, true),
+            ("--wait --checkpoint state -- ls", None, true),
+            ("--wait --input a --output b -- ls", None, false),
+            ("--wait --input a --batch b -- ls", None, false),
+            ("--input a -- ls", None, false),
+        ] {
+            let spec = CommandSpec::parse(&args(&Vec::from_iter(line.split(' '))).submit().unwrap().params);
+            assert_eq!((spec.dir.as_deref(), spec.outputs == [WHOLE_DIRECTORY]), (dir, is_merged), "{line}");
+        }
+    }
+
+    #[test]
     fn every_job_gets_a_unique_key() {
         let key = || args(&["a"]).submit().unwrap().key.unwrap();
         let one = key();
@@ -730,7 +780,7 @@ mod tests {
         ] {
             let mut args = args(&Vec::from_iter(line.split(' ')));
             args.take_assignments();
-            assert_eq!(args.submit().unwrap().params.as_str(), expected, "{line}");
+            assert_eq!(params_without_dir(&args), expected, "{line}");
         }
     }
 
@@ -738,9 +788,8 @@ mod tests {
     fn a_command_follows_two_dashes_and_keeps_its_own_options() {
         let args = args(&["--wait", "shell.run", "--", "ls", "--all", "-l"]);
         assert_eq!(args.wait, Some(WaitLimit(None)));
-        assert_eq!(args.submit().unwrap().params.as_str(), r#"{"command":["ls","--all","-l"]}"#);
-        let in_bash =
-            |words: &[&str]| self::args(&[&["--shell", "bash", "--"], words].concat()).submit().unwrap().params;
+        assert_eq!(params_without_dir(&args), r#"{"command":["ls","--all","-l"]}"#);
+        let in_bash = |words: &[&str]| params_without_dir(&self::args(&[&["--shell", "bash", "--"], words].concat()));
         assert_eq!(in_bash(&["a | b"]).as_str(), r#"{"command":["bash","-c","a | b"]}"#);
         assert_eq!(in_bash(&["echo", "$a"]).as_str(), r#"{"command":["bash","-c","echo '$a'"]}"#);
         assert!(parsed(&["shell.run", "{}", "--", "ls"]).is_err(), "one or the other");

@@ -30,9 +30,10 @@ impl SubmitFileArgs {
         options.map(|(option, path)| format!(" {option} {}", shell_word(&path.to_string_lossy()))).collect()
     }
 
-    pub(super) fn saved(&self, job: &JobSettings) -> SavedOutputs {
-        let root = job.project.get().map(|project| &project.root);
-        let destinations = self.output.iter().chain(&self.output_dir).chain(root).cloned();
+    /// `returns_files` means that the job's changes are merged into the current directory, without a project.
+    pub(super) fn saved(&self, job: &JobSettings, returns_files: bool) -> SavedOutputs {
+        let root = job.project.get().map(|project| project.root.clone()).or_else(|| returns_files.then(|| ".".into()));
+        let destinations = self.output.iter().chain(&self.output_dir).cloned().chain(root);
         SavedOutputs::new(job.options().batch.as_ref(), destinations, job.update)
     }
 

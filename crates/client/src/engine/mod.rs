@@ -19,6 +19,7 @@
 //!   scripts          the paths at which a script expects its inputs
 //!   unsent_files     files that a command refers to, but that are not sent
 //!   terminal         what a command needs from the user's environment
+//!   piped_input      whether standard input has data that the jobs do not get
 //!   stream           submits many jobs at once;  submitter: sends each exactly once, even on failover
 //!   single           submits one job and streams its output
 //!   relay            forwards another program's calls, which arrive as lines and can be cancelled
@@ -44,6 +45,7 @@ mod default_bash;
 pub mod exchange;
 mod failing_workers;
 pub mod naming;
+pub mod piped_input;
 pub mod pipeline;
 mod plan;
 pub mod record;

@@ -72,6 +72,11 @@ pub struct BatchPlan {
     pub misses_edits: bool,
     /// Which lines of the jobs run in bash only because that is the default.
     pub default_bash: super::DefaultBash,
+    /// Whether the jobs' directory is the user's only because that is the default of `submit`. Up to release 0.7.0 such
+    /// jobs named none, and an update keeps those.
+    pub has_default_dir: bool,
+    /// Whether this process has [piped input](super::piped_input) that it neither reads nor sends.
+    pub withholds_input: bool,
     /// Detects local files that the jobs refer to but do not receive.
     pub unsent_files: super::unsent_files::UnsentFileCheck,
     /// Describes the user's shell environment to the workers. `None` for library callers.
@@ -109,6 +114,8 @@ impl BatchPlan {
             is_private: false,
             misses_edits: false,
             default_bash: Default::default(),
+            has_default_dir: false,
+            withholds_input: false,
             unsent_files: Default::default(),
             survey: None,
             inherited: None,

@@ -410,13 +410,16 @@ impl BatchRun {
         let (Some(survey), true) = (&mut self.plan.survey, is_shell(&submit.service, &submit.method)) else {
             return Ok(());
         };
-        let terminal = survey.describe(spec);
+        let terminal = TerminalSnapshot { withholds_input: self.plan.withholds_input, ..survey.describe(spec) };
         for line in survey.sbatch_warning(spec, self.plan.total == Some(1)).iter().flat_map(|text| text.lines()) {
             (self.plan.show)(EngineEvent::Explanation(&printable(&line.replace(char::is_control, " "))));
         }
         let essential = TerminalSnapshot {
             required: terminal.required.clone(),
             umask: terminal.umask,
+            directory: terminal.directory,
+            refuses_copy: terminal.refuses_copy,
+            withholds_input: terminal.withholds_input,
             ..TerminalSnapshot::default()
         };
         let add = |it: TerminalSnapshot| {
@@ -454,10 +457,16 @@ impl BatchRun {
         let mut in_sh = None;
         let bash = self.plan.default_bash;
         if let Some(update) = &self.update
-            && bash != DefaultBash::default()
+            && (bash != DefaultBash::default() || self.plan.has_default_dir)
             && !update.comparison.has_work(own)
         {
-            let earlier = Submit { params: bash.params_in_sh(&submit.params), ..submit.clone() };
+            let mut params = bash.params_in_sh(&submit.params);
+            if self.plan.has_default_dir {
+                let mut spec = CommandSpec::parse(&params);
+                spec.dir = spec.conda.is_some().then(|| ".".to_owned());
+                params = spec.to_params();
+            }
+            let earlier = Submit { params, ..submit.clone() };
             let earlier_spec = CommandSpec::parse(&earlier.params);
             let identity = JobIdentity::for_command(&earlier_spec, &earlier, options, input.as_deref(), &content);
             if update.comparison.has_work(identity) {

@@ -128,7 +128,8 @@ pub fn selects_software(line: &str) -> bool {
 /// Whether a line is certainly independent of the working directory, because it only uses commands such as `echo` and
 /// `sleep`.
 pub fn ignores_directory(line: &str) -> bool {
-    const COMMANDS: &str = "echo printf sleep true false : exit seq expr factor hostname uname nproc whoami id";
+    const COMMANDS: &str =
+        "echo printf sleep true false : exit seq expr factor hostname uname nproc whoami id printenv";
     let is_harmless = |first: &&str| list_contains(COMMANDS, first.trim_end_matches([')', '"']));
     !line.contains(['<', '>', '*', '?', '[', '`', '~'])
         && !line.contains("PWD")

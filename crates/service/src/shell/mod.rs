@@ -15,6 +15,8 @@ mod start;
 mod stubs;
 mod terminal;
 mod with_setup;
+#[cfg(unix)]
+mod withheld_input;
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -53,6 +55,9 @@ pub const CONDA_INSTALLER: &str = include_str!("conda/install.sh");
 /// How long to wait before reporting that SIGTERM killed a job. If the worker itself gets SIGTERM in that time, it
 /// returns the job to its master instead of failing it.
 const SHUTDOWN_SIGNAL_DELAY: Duration = Duration::from_secs(2);
+
+const MISSED_INPUT: &str = "the command reads standard input, but what is piped or redirected to the client was not \
+    sent; send it with `submit --input -`, let the command read a file, or add `< /dev/null` if it needs no input";
 
 /// `shell.run` runs a [`CommandSpec`], such as `{"command":["prog","arg"]}` or `{"line":"a line for the shell"}`.
 ///
@@ -241,6 +246,9 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
     let sandbox = prepared.sandbox();
     let file = context.files().and_then(|files| files.input.as_ref());
     let file = file.filter(|file| input.is_none() && !names_file(command, file));
+    // A job without inputs gets an empty file in their place.
+    let is_placeholder = |file: &PathBuf| file.ends_with(STDIN_FILE) && file.metadata().is_ok_and(|it| it.len() == 0);
+    let lacks_input = prepared.lacks_input && input.is_none() && file.is_none_or(is_placeholder);
     let file = file.map(File::open).transpose();
     let file = file.map_err(|error| Failure::broken(format!("cannot read the input: {error}")))?;
     let mut outputs = OutputCollector::new(context);
@@ -250,8 +258,12 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
     }
     outputs.differences.clone_from(&prepared.differences);
     outputs.watch_denials(sandbox, &prepared.violations);
-    let end = execute(prepared, file, input, &mut outputs);
-    let end = end
+    let end = match lacks_input {
+        #[cfg(unix)]
+        true => withheld_input::watch(context, |file| execute(prepared, Some(file), None, &mut outputs)),
+        _ => execute(prepared, file, input, &mut outputs).map(|end| (end, false)),
+    };
+    let (end, has_missed_input) = end
         .map_err(|error| start_failure(&command.get_program().to_string_lossy(), &error, sandbox.is_some(), context))?;
     let denial =
         outputs.apply_violations(sandbox, end.denied.as_deref(), &[&prepared.violations[..], &end.violations].concat());
@@ -266,6 +278,9 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
     let status = end.status.filter(|_| !end.stopped && end.excess_memory.is_none() && end.exceeded_limit.is_none());
     let result = outputs.result(status, &end);
     let spill_error = outputs.spill_truncated(&result).filter(|_| context.files().is_some());
+    if has_missed_input {
+        return Err(Failure::refused(MISSED_INPUT).with(outputs.result(None, &end)));
+    }
     if let Some(why) = exceeded_limit(&end, sandbox, context) {
         return Err(Failure::refused(why).with(result));
     }

@@ -40,6 +40,8 @@ pub(super) struct PreparedCommand {
     pub(super) hidden_cards: Option<Vec<u32>>,
     /// `None` for the worker's umask.
     pub(super) umask: Option<u16>,
+    /// Whether the user has piped input that the job lacks.
+    pub(super) lacks_input: bool,
 }
 
 impl PreparedCommand {
@@ -56,6 +58,7 @@ impl PreparedCommand {
             view: None,
             hidden_cards: None,
             umask: None,
+            lacks_input: false,
         }
     }
 
@@ -148,6 +151,7 @@ impl ShellService {
         command.env(SANDBOXED_VARIABLE, if sandbox_dirs.is_some() { "1" } else { "0" });
         let mut prepared =
             PreparedCommand { stubs, umask: spec.umask(), ..PreparedCommand::new(command, sandbox_dirs) };
+        prepared.lacks_input = spec.terminal.as_ref().is_some_and(|terminal| terminal.withholds_input);
         let has_gpu = context.0.grant.as_ref().is_some_and(|grant| grant.needs.gpu_count() > 0);
         if !has_gpu && prepared.sandbox_dirs.is_none() && !spec.env.contains_key(crate::resources::DEVICES) {
             let held = prepared.hidden_cards.insert(unrequested::held_cards());

@@ -126,10 +126,10 @@ impl PreparedCommand {
         self.compare_directory(terminal);
         if terminal.refuses_copy && self.differences.is_copy {
             context.0.set_cause(Cause::NoDirectory);
-            return Err(Failure::refused(
-                "the job needs its directory on a shared disk, but the worker has only a copy of the \
-                     directory; run the job on a worker that mounts that disk",
-            ));
+            return Err(Failure::refused(format!(
+                "the job needs its directory on a shared disk, but the worker has only a copy of the directory; {}",
+                mutirao_wire::terminal::SEND_DIRECTORY
+            )));
         }
         Ok(())
     }

@@ -100,6 +100,9 @@ pub struct TerminalSnapshot {
     /// sharing it.
     #[serde(skip_serializing_if = "Not::not")]
     pub refuses_copy: bool,
+    /// Whether the user has piped or redirected input that was not sent. The command then fails if it reads any.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub withholds_input: bool,
     /// The user's umask, which the command gets in place of the worker's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub umask: Option<u16>,
