@@ -24,6 +24,7 @@ step background models "searches of models, and the slow tests of the simulator"
 step plain test "cargo test" cargo test
 step plain simulations "simulated clusters under faults" simulations
 step plain parallel "everyday command lines, with each and with GNU parallel" gnu_parallel
+step plain terminal "command lines in bash, and through each, submit, make and Python" terminal
 step plain compatibility "the data, routes and messages of earlier releases" compatibility
 step plain forwarding "workers that forward inputs, with firewalls and faults" forwarding
 step plain confined "small real programs, confined and not" confined_programs light
@@ -532,6 +533,15 @@ forwarding() {
     unshare --map-root-user --net tc qdisc add dev lo root tbf rate 1mbit burst 4000 latency 1ms || skip "links cannot be limited here"
     build_optimised
     timeout 900 python3 -B tests/forwarding.py target/sim/mutirao
+}
+
+terminal() {
+    needs_namespaces
+    PATH=/usr/sbin:/usr/bin:/sbin:/bin needs make parallel python3 python3-venv
+    /usr/bin/python3 -m venv "$work/python"
+    "$work/python/bin/pip" install --quiet cloudpickle==3.1.3
+    build_optimised
+    timeout 900 "$work/python/bin/python" -B tests/terminal target/sim/mutirao
 }
 
 openapi() {

@@ -1,4 +1,4 @@
-//! The environment that jobs inherit from the user's terminal and from their master. `tests/root/terminal.rs` compares
+//! The environment that jobs inherit from the user's terminal and from their master. `tests/terminal` compares
 //! commands with a bash loop.
 #![cfg(target_os = "linux")]
 

@@ -19,7 +19,6 @@ mod project;
 mod sprints;
 #[path = "../support/mod.rs"]
 mod support;
-mod terminal;
 mod tokens;
 mod tutorial;
 mod user_files;

@@ -474,6 +474,8 @@ const MESSAGE_PARSERS: &[(&str, &str)] = &[
     ("crates/service/src/inner_call.rs", "IN_CALL"),
     ("crates/store/src/error.rs", "this version reads"),
     ("src/cli/proxy/backend.rs", "speaks HTTPS"),
+    // Only its message tells a shell's syntax error from any other exit code 2.
+    ("crates/batch/src/collect/failures.rs", "Syntax error"),
     // This module is itself a test that reads source code.
     ("src/cli/rules.rs", ""),
 ];
