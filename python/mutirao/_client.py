@@ -94,7 +94,7 @@ class Client:
         self, words: list[str], text: str = "", check: bool = True, neighbours: bool | None = None
     ) -> subprocess.CompletedProcess[str]:
         command = [program(), *words]
-        # `inherit_env=True` means the present variables, not those with which a private cluster has started.
+        # Jobs get the present variables, not those with which a private cluster has started.
         variables = self._variables and {
             **{name: value for name, value in os.environ.items() if not name.startswith("NODE_")},
             **{name: value for name, value in self._variables.items() if name.startswith("NODE_")},
@@ -127,6 +127,8 @@ def _options(**options: Any) -> list[str]:
         option = "--" + name.replace("_", "-")
         if value is True:
             words.append(option)
+        elif value is False and name == "inherit_env":
+            words.append(f"{option}=false")
         elif isinstance(value, Mapping):
             words += [f"{option}={key}={item}" for key, item in value.items()]
         elif isinstance(value, (list, tuple)):

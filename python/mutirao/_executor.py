@@ -64,7 +64,7 @@ from ._pickling._arguments import Arguments
 from ._pickling._pickler import with_remedies
 from ._pickling._shared import Shared
 from ._software import _environment, _install, _packages, _platforms
-from ._worker import _environ, _sandbox
+from ._worker import _sandbox
 
 if TYPE_CHECKING:
     from ._worker._nested import Children
@@ -151,7 +151,8 @@ class Executor(concurrent.futures.Executor):
         stop_within: The seconds from SIGTERM to SIGKILL when a call is stopped: by default 2, or 10 with `checkpoint`.
         local: Whether the calls stay on the master's own workers.
         env: Variables for the processes.
-        inherit_env: Whether calls get this program's variables, as with `--inherit-env`. It implies `local`.
+        inherit_env: By default, calls get this program's variables, except credentials that they do not name. `True`
+            adds those and implies `local`, and `False` passes none.
 
     Raises:
         ClusterError: The master cannot be reached, or refuses the credentials.
@@ -195,7 +196,7 @@ class Executor(concurrent.futures.Executor):
         stop_within: float | None = None,
         local: bool = False,
         env: Mapping[str, str] | None = None,
-        inherit_env: bool = False,
+        inherit_env: bool | None = None,
     ) -> None:
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
@@ -316,10 +317,10 @@ class Executor(concurrent.futures.Executor):
             self._private = Private(self._calls.lasting_directory, self._calls.bridge.local, given)
             self._variables.update(self._private.variables_for_start())
             self._calls.processes = Processes(self._calls.lasting_directory)
-            if not self._calls.is_local:
-                self._variables[_environ.SWITCH] = "1"
-            if inherit_env:
-                self._calls.variables.inherit(environment is not None, batch if update else None)
+            # The workers of a private cluster have this program's variables in any case.
+            if inherit_env or inherit_env is None or self._calls.is_local:
+                has_all, has_conda = bool(inherit_env), environment is not None
+                self._calls.variables.pass_on(has_all, given, has_conda, may_leave_lab, batch if update else None)
             lab_has_workers = not neighbours or self._withholds_files and bool(self._calls.workers())
             self._kit = Kit(wheels, self._withholds_files, lab_has_workers, neighbours)
             setup = {"command": [self._python, "lib/prepare.py"], "name": _install.digest_of(wheels)}
@@ -455,7 +456,6 @@ class Executor(concurrent.futures.Executor):
         try:
             with self._lock:
                 self._kit.follow_reloads()
-                inherited = self._calls.variables.refresh()
                 project = self._calls.files
                 if project and project.refresh(self._calls._open):
                     self._uploads.begin_with(project.uploaded)
@@ -470,6 +470,7 @@ class Executor(concurrent.futures.Executor):
                     call.snapshot = project.uploaded
                     call.names_root |= mentions.is_in_shared
                 self._keep_private()
+                inherited = self._calls.variables.refresh(pickled[0], self._kit, project)
                 named: object = None
                 if self._identities and isinstance(self._calls, ResumedCalls):
                     identity = self._identify(self._identities, self._calls, (*whole, _directory()))
@@ -533,7 +534,7 @@ class Executor(concurrent.futures.Executor):
             if calls.has_jobs_without_manifest:
                 earlier = identities.of((*call, inputs))
                 identity = identity._replace(former=(earlier.digest, *earlier.former))
-        digest, *former = map(calls.variables.identity, (identity.digest, *identity.former))
+        digest, *former = calls.variables.identities([identity.digest, *identity.former])
         return identity._replace(digest=digest, former=tuple(former))
 
     def _keep_private(self) -> None:

@@ -24,6 +24,7 @@ from typing import Any
 
 from mutirao import ClusterError
 from mutirao._cluster._bridge import Fields
+from mutirao._cluster._variables import listing_of
 from mutirao._code._privacy import HOW_TO_NAME
 from snakemake.benchmark import BenchmarkRecord, write_benchmark_records
 from snakemake.exceptions import WorkflowError
@@ -299,18 +300,25 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         except Exception as error:
             # If the rule is at fault, Snakemake reports that in its usual way.
             raise RunsHere(f"it cannot be prepared for a worker: {error!r}") from error
-        # Any program may read these without naming them.
+        self._add_declared_variables(job, step)
+        return step
+
+    def _add_declared_variables(self, job: Any, step: Step) -> None:
+        """Adds those of `envvars`, and those that the Snakefile has set, which may come from a private file."""
         changed = {name for name, value in os.environ.items() if INITIAL_VARIABLES.get(name) != value}
         changed -= _reads.library_variables
         if not has_other_path(INITIAL_VARIABLES.get("PATH", ""), os.environ.get("PATH", "")):
             changed.discard("PATH")
-        step.private_variables.update(self.workflow.envvars, self.workflow.remote_execution_settings.envvars)
-        step.private_variables.update(changed.difference(self._lab.bridge.not_inherited))
-        if "PATH" in step.private_variables and step.environment:
+        declared = {*self.workflow.envvars, *self.workflow.remote_execution_settings.envvars}
+        declared.update(changed.difference(self._lab.bridge.not_inherited))
+        step.used_variables |= declared
+        step.named_variables |= declared
+        step.has_users_path |= "PATH" in declared
+        if step.has_users_path and step.environment:
             raise UnusableSoftware("it uses programs of this machine in addition to its environment")
-        if step.private_variables and self._lab.uses_neighbours:
-            self._tell(job, f"stays in this lab, because it gets the value of ${min(step.private_variables)}")
-        return step
+        step.stays_in_lab |= bool(declared) or step.has_users_path
+        if declared and self._lab.uses_neighbours:
+            self._tell(job, f"stays in this lab, because it gets the value of ${min(declared)}")
 
     def _keep_private(self, job: Any, step: Step) -> None:
         """Keeps the step in the lab if it has a withheld file, or may have values from one."""
@@ -346,6 +354,8 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         self._privacy.returned |= returned.install(lambda files: self._lab.install(answer, files))
         self._lab.show_output(answer, step)
         if not returned.has_succeeded:
+            if withheld := listing_of(answer["WITHHELD"]):
+                self._tell(job, f"did not get the credentials {withheld}; if it needs one, declare it with `envvars:`")
             raise WorkflowError(f"mutirao: job {answer['JOB_ID']} failed: {reason}", rule=job.rule)
         if attempts.arguments["benchmark"]:
             self._write_benchmark(job, attempts.arguments, returned, answer)

@@ -5,7 +5,6 @@ Methods raise `RunsHere`, or `ClusterError` once the connection has ended.
 
 from __future__ import annotations
 
-import base64
 import concurrent.futures
 import contextlib
 import os
@@ -19,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from mutirao import ClusterError, SetupError
+from mutirao._cluster import _variables
 from mutirao._cluster._advice import wants_neighbours
 from mutirao._cluster._bridge import Bridge, Fields
 from mutirao._software import _environment
@@ -79,7 +79,10 @@ class Lab:
             return self._made[key]
 
     def run(self, job: Any, step: Step) -> Fields:
-        """Returns the master's answer about the ended job, with `IS_TRUSTED` if a worker of this lab has run it."""
+        """Returns the master's answer about the ended job.
+
+        It has `IS_TRUSTED` if a worker of this lab has run it, and the credentials that it lacked as `WITHHELD`.
+        """
         variables = {name: value for name, value in os.environ.items() if _SETTINGS.fullmatch(name)}
         params: Fields = {
             "command": ["bash", "rule", job.rule.name, *(f"{name}={value}" for name, value in job.wildcards.items())],
@@ -116,7 +119,7 @@ class Lab:
         request.update({name: value for name, value in sharing.items() if value})
         if step.seconds:
             request["TIMEOUT_MS"] = step.seconds * 1000 + (_SETUP_MS if step.environment else 0)
-        self._add_variables(request, frozenset(step.private_variables))
+        withheld = self._add_variables(request, job, step)
         with contextlib.ExitStack() as stack:
             # Only a worker that shares a directory sees a file that has just been made there.
             probes = {it: tempfile.NamedTemporaryFile(dir=it, prefix=".mutirao-") for it in step.shared_directories}  # noqa: SIM115
@@ -129,16 +132,26 @@ class Lab:
         # No neighbour knows the job's key.
         origin = (answer.get("RESULT") or {}).get("mutirao.origin")
         is_own = isinstance(origin, dict) and str(origin.get("KEY")).endswith(answer["ID"]) and not origin["NEIGHBOUR"]
-        return {**answer, "IS_TRUSTED": request["LOCAL"] or request["LAB_ONLY"] or is_own}
+        return {**answer, "IS_TRUSTED": request["LOCAL"] or request["LAB_ONLY"] or is_own, "WITHHELD": withheld}
 
-    def _add_variables(self, request: Fields, names: frozenset[str]) -> None:
-        if withheld := names.intersection(self.bridge.not_inherited):
-            raise RunsHere(f"it uses ${min(withheld)}, which is specific to this machine")
-        if names:
-            text = base64.b64encode(os.fsencode("".join(f"{name}={os.environ[name]}\0" for name in names))).decode()
-            stored = self._once(text, lambda: self._ask({"TASK": "INHERIT", "VARIABLES": text, "STORE": True}))
-            request.update(VARIABLES=stored["SET"], LOCAL=True)
-            request["PARAMS"]["inherited"] = stored["DIGEST"]
+    def _add_variables(self, request: Fields, job: Any, step: Step) -> list[str]:
+        """Gives the job the variables that the bridge chooses, and returns the credentials that it has left out."""
+        if of_machine := step.used_variables.intersection(self.bridge.not_inherited):
+            raise RunsHere(f"it uses ${min(of_machine)}, which is specific to this machine")
+        # A step gets the user's software as files, unless it has the user's `PATH`.
+        given = {*request["PARAMS"]["env"], *(() if step.has_users_path else ["PATH"])}
+        asked = _variables.request_for(sorted(set(os.environ) - given), step.named_variables)
+        asked.update(MODE="DEFAULT", HAS_CONDA=not step.has_users_path, STORE=True)
+        stored = self._once(repr(asked), lambda: self._ask(asked))
+        if not stored["SET"]:
+            if step.used_variables or step.has_users_path:
+                raise RunsHere(f"the master cannot store ${min(step.used_variables, default='PATH')}")
+            return []
+        if stored["LAB_ONLY"] and not request["LAB_ONLY"]:
+            self._tell(job, "stays in this lab, because it names one of your credentials")
+        _variables.add_chosen(request, stored)
+        # The workers of a private cluster have all variables of this program.
+        return [] if self.bridge.local else list(stored["WITHHELD"])
 
     def _add_files(self, request: Fields, job: Any, step: Step, probes: list[str]) -> None:
         params = request["PARAMS"]

@@ -170,7 +170,7 @@ def _add_guess(path: str, survey: Survey) -> None:
     before = {name: copy.copy(value) for name, value in vars(step).items()}
     try:
         survey.add_input(path)
-        if (step.private_variables, step.in_place) == (before["private_variables"], before["in_place"]):
+        if all(vars(step)[name] == before[name] for name in ("named_variables", "in_place")):
             return
     except NeedsEnvironment:
         raise

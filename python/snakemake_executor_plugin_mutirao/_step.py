@@ -89,9 +89,13 @@ class Step:
     in_place: set[str] = field(default_factory=set)
     system_files: set[str] = field(default_factory=set)
     programs: set[str] = field(default_factory=set)
-    # Those that anybody may see, and the names of those that stay in the lab.
+    # The variables that Snakemake sets for it.
     variables: dict[str, str] = field(default_factory=dict)
-    private_variables: set[str] = field(default_factory=set)
+    # The user's variables whose names are among its words, and those of them that it expands or looks up.
+    named_variables: set[str] = field(default_factory=set)
+    used_variables: set[str] = field(default_factory=set)
+    # Whether it gets the user's `PATH`, for programs that are not sent.
+    has_users_path: bool = False
     # Whether it uses the Python that runs Snakemake, and which installed modules it imports.
     uses_python: bool = False
     modules: set[str] = field(default_factory=set)

@@ -173,6 +173,8 @@ class Survey:
         elif is_own and path.suffix in (".py", ".sh", ".R", ".r", ".jl", ".pl", ".rb", ".awk"):
             self.read_source(text, path.suffix, str(path.parent))
         elif "\0" not in text:
+            if is_own:
+                self._name_variables(text)
             if self.step.placement.has_own_path and self._in_project.search(text):
                 self.step.needs_own_path = True
                 text = self._in_project.sub("", text)
@@ -237,7 +239,12 @@ class Survey:
             self._need_own_path(reason)
             # As in `$(dirname $PWD)`.
             self._watch(os.path.join(os.path.dirname(self._project), ""), reason)
-        self.step.private_variables.update(name for name in names - {"PWD"} if not _NOT_SENT.fullmatch(name))
+        self.step.used_variables.update(name for name in names - {"PWD"} if not _NOT_SENT.fullmatch(name))
+        self._name_variables(text)
+
+    def _name_variables(self, text: str) -> None:
+        names = set(re.findall(r"\w+", text)).intersection(os.environ)
+        self.step.named_variables.update(name for name in names - {"PWD"} if not _NOT_SENT.fullmatch(name))
 
     def _add_named(self, path: str) -> None:
         if os.path.isfile(path):
@@ -292,7 +299,7 @@ class Survey:
             self.add_input(os.path.join(os.path.relpath(os.path.realpath(os.path.dirname(path))), name))
         else:
             self.step.in_place.add(os.path.abspath(path))
-            self.step.private_variables.update({"PATH", "LD_LIBRARY_PATH"}.intersection(os.environ))
+            self.step.has_users_path = True
 
     def use_python(self) -> None:
         step = self.step

@@ -29,7 +29,7 @@ def write_settings(step: Step, repeats: int, is_checked: bool) -> None:
     _write_plan(step, absent, is_checked)
     _write_tripwires(step, absent)
     # With the terminal's PATH, the worker itself compares the programs.
-    stubs = () if "PATH" in step.private_variables else private_programs(os.environ.get("PATH", ""))
+    stubs = () if step.has_users_path else private_programs(os.environ.get("PATH", ""))
     provided = ("python", "python3") if step.uses_python else ()
     lists = {
         "stubs": [name for name in sorted(stubs) if name not in provided and not step.has_program(name)],

@@ -92,7 +92,7 @@ def test_on_the_same_machine_paths_are_real_and_modules_are_found_by_any_means(t
 
 
 @pytest.mark.usefixtures("cluster")
-def test_another_machine_gets_linked_subpackages_but_neither_variables_nor_the_key(tmp_path: Path) -> None:
+def test_another_machine_gets_linked_subpackages_but_neither_unnamed_credentials_nor_the_key(tmp_path: Path) -> None:
     for directory in ("tools", "common"):
         (tmp_path / directory).mkdir()
     (tmp_path / "tools/linked").symlink_to("../common")
@@ -103,7 +103,7 @@ def test_another_machine_gets_linked_subpackages_but_neither_variables_nor_the_k
         key = lambda: bytes(multiprocessing.current_process().authkey)
         def look():
             is_copy = importlib.import_module("tools.linked").__file__.startswith(os.environ["SETUP_DIR"])
-            return is_copy, os.getenv("PASSWORD"), *sys.argv
+            return is_copy, os.getenv("password".upper()), *sys.argv
         with mutirao.Executor() as pool:
             print(*pool.submit(look).result(), pool.submit(key).result() == key())
     """

@@ -76,6 +76,8 @@ def keeps(line: str, recorded: str) -> bool:
 def test_every_name_and_signature_of_earlier_releases_is_still_there() -> None:
     recorded = [line for file in RECORDS.glob("*/python.txt") for line in file.read_text().splitlines()]
     assert recorded, "the records are missing"
+    # Since 0.8, the default passes most variables, and `False` still passes none.
+    recorded = [line.replace("inherit_env=False", "inherit_env=None") for line in recorded]
     declared = declared_lines()
     assert [old for old in recorded if not any(keeps(line, old) for line in declared)] == []
 

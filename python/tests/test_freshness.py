@@ -10,7 +10,6 @@ import subprocess
 import sys
 import tempfile
 import threading
-import urllib.request
 import uuid
 from contextlib import closing
 from pathlib import Path
@@ -242,23 +241,6 @@ def test_hashing_a_file_releases_no_lock():
         fcntl.lockf(file, fcntl.LOCK_EX)
         assert content_of("data/locked")
         assert f":{os.stat('data/locked').st_ino} " in Path("/proc/locks").read_text()
-
-
-def test_a_variable_counts_under_any_name(monkeypatch):
-    if default_port_is_taken():
-        pytest.skip("a master listens at the usual address")
-
-    def run(seed, other):
-        monkeypatch.setenv("SEED", seed)
-        monkeypatch.setenv("UNRELATED", other)
-        # The second copies all variables. Without `eval`, the text of this module would be part of the calls.
-        calls = ["os.environ['seed'.upper()]", "request.getproxies_environment()"]
-        names = {"os": os, "request": urllib.request, "uuid": uuid}
-        with mutirao.Executor(1, batch="variables", update=True) as pool:
-            return [pool.submit(eval(f"lambda: ({call}, uuid.uuid4())", names)).result() for call in calls]
-
-    first = run("1", "a")
-    assert run("1", "b") == first and run("2", "b")[0][0] == "2"
 
 
 @in_labs

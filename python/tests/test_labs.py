@@ -116,6 +116,18 @@ def test_a_call_that_hides_a_denial_has_no_result_but_one_that_does_without_a_se
     assert caplog.text.count("the sandbox denied access to /proc/cmdline") == 1
 
 
+def test_a_neighbour_gets_only_named_variables_and_a_named_credential_keeps_calls_in_the_lab(labs, monkeypatch):
+    for name in "SEED", "UNNAMED", "SERVICE_TOKEN":
+        monkeypatch.setenv(name, name.lower())
+    with mutirao.Executor() as pool:
+        # Without `eval`, the text of this module would be sent.
+        look = eval("lambda _: [os.getenv(name.upper()) for name in ('seed', 'unnamed', 'service_token')]", {"os": os})
+        assert pool.submit(look, "SEED").result() == ["seed", None, None]
+        call = pool.submit(look, "SERVICE_TOKEN")
+        labs.add_worker()
+        assert call.result() == ["seed", "unnamed", "service_token"]
+
+
 def test_the_caller_is_told_which_pythons_both_labs_have(labs, monkeypatch):
     labs.add_worker()
     monkeypatch.setattr("mutirao._software._packages.PYTHON", "python3-99")

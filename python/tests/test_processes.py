@@ -96,19 +96,6 @@ def test_records_are_told_from_other_output_wherever_it_is_cut(size, capsys, cap
     assert (capsys.readouterr().err, caplog.messages) == ("".join(others), ["%d"] * 2)
 
 
-def test_a_missed_variable_is_named_once(cluster, tmp_path):
-    text = """
-        import os, shutil, mutirao
-        os.environ.update(dict.fromkeys(["RATE", "IN_SHELL", "SAME", "UNUSED", "COLUMNS"], "secret"))
-        def look(_):
-            os.getenv("RATE"), os.getenv("NOWHERE"), os.environ.setdefault("SAME", "secret")
-            os.system(": $IN_SHELL"), shutil.get_terminal_size()
-        list(mutirao.Executor().map(look, range(3)))
-    """
-    words = printed_by(tmp_path, text)[1].split()
-    assert [word for word in words if word[0] == "$" or "secret" in word] == ["$RATE,", "$IN_SHELL,"]
-
-
 def test_inherited_variables_are_those_at_submit_and_are_not_listed(cluster, program, monkeypatch):
     for name in "GIVEN", "SSH_TTY", "LONG":
         monkeypatch.setenv(name, "x" * 70_000)

@@ -39,6 +39,8 @@ def lab(isolation, remote_labs, program, tmp_path, monkeypatch):
         return subprocess.check_output([program, *words], text=True)
 
     variables = {**remote_labs, "TOKEN": "hunter2", "COLOUR": "green", "MAMBA_ROOT_PREFIX": tmp_path / "mamba"}
+    # No workflow names the first, and the plugin's own script has a variable like the second.
+    variables.update(SHADE="dark", project="mine")
     for name, value in variables.items():
         monkeypatch.setenv(name, str(value))
     monkeypatch.chdir(tmp_path)
@@ -305,7 +307,7 @@ rule fail:
 def test_the_values_of_envvars_stay_in_the_lab_and_out_of_listings(lab):
     log = run('envvars: "TOKEN"\nrule a:\n  output: "a"\n  params: os.getenv("TOKEN")\n  shell: "echo {params} > a"')
     [job] = lab.jobs(log)
-    assert Path("a").read_text() == "hunter2\n" and job["LOCAL"] and "hunter2" not in str(job["PARAMS"])
+    assert Path("a").read_text() == "hunter2\n" and job["LAB_ONLY"] and "hunter2" not in str(job["PARAMS"])
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])

@@ -1,13 +1,8 @@
-"""What a stored result may depend on besides files: the caller's installed packages and environment variables."""
+"""What a stored result may depend on besides files: the caller's installed packages."""
 
 from __future__ import annotations
 
-import contextlib
-import json
-import os
 import re
-from collections.abc import Collection
-from pathlib import Path
 from typing import Any
 
 from .._code import _sources
@@ -52,32 +47,3 @@ def _linked_to(name: str) -> list[str]:
     for used in users:
         users += [user for user in needs if used in needs[user] and user not in users]
     return users[1:]
-
-
-class Variables:
-    """Keeps the hashes of the caller's variables in a run directory. With `withheld=None`, it keeps none."""
-
-    def __init__(self, directory: Path, withheld: Collection[str] | None) -> None:
-        self._directory = directory
-        self._withheld = withheld
-        self._seen: object = None
-        self._present: tuple[str, dict[str, str]] = "", {}
-
-    def present(self) -> tuple[str, dict[str, str]]:
-        """The name of the file for this moment, and its content."""
-        # Reading `os.environ` itself would take longer than all the rest of a call.
-        variables = getattr(os.environ, "_data", os.environ)
-        if self._withheld is not None and variables != self._seen:
-            self._seen = dict(variables)
-            # Jupyter's and pytest's describe their sessions.
-            names = (name for name in os.environ if not name.startswith(("JPY_", "PYTEST_")))
-            hashes = {name: hash_of(os.environ[name]) for name in names if name not in self._withheld}
-            self._present = f"variables-{os.urandom(4).hex()}", hashes
-            with contextlib.suppress(OSError):
-                (self._directory / self._present[0]).write_text(json.dumps(hashes))
-        return self._present
-
-
-def stored_variables(directory: Path, name: str) -> dict[str, str]:
-    """Reads a file of `Variables`. Raises `OSError` or `ValueError`."""
-    return dict(json.loads((directory / os.path.basename(name)).read_text()))

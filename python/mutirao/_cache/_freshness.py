@@ -22,7 +22,7 @@ import re
 import shutil
 import sys
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -34,7 +34,6 @@ from .._files._declared import Files
 from .._files._guesses import Vocabulary, places_outside
 from .._files._missing import some_of
 from .._software import _wheels
-from .._worker._environ import LISTED, LISTED_BY_LIBRARY
 from .._worker._workdir import is_within, names_a_server
 from . import _dependencies, _inputs
 from ._identity import Identity
@@ -112,7 +111,6 @@ class _Process(NamedTuple):
 class _Submission(NamedTuple):
     is_native: bool
     vocabulary: Vocabulary
-    variables: dict[str, str]
     # By `time.monotonic`. Every change before that moment counts.
     time: float
     # The name of the manifest of its declared files, and the directory to which their names are relative.
@@ -123,12 +121,12 @@ class _Submission(NamedTuple):
 class Freshness:
     """The checks of one executor in the current directory. Only one thread may run them."""
 
-    def __init__(self, directory: str, skipped: list[str], withheld: Collection[str] | None, is_sent: bool) -> None:
+    def __init__(self, directory: str, skipped: list[str], is_local: bool, is_sent: bool) -> None:
         """Takes the snapshot for this run.
 
         Args:
             skipped: Paths that are checked in another way.
-            withheld: The variables that only describe the session. `None` if calls do not see this program's variables.
+            is_local: Whether the calls run in a private cluster.
             is_sent: Whether calls have a copy of the project, which its manifest then stands for.
         """
         cache = _wheels.cache().parent
@@ -146,13 +144,12 @@ class Freshness:
             self._near = []
         # For the summary: what no check has covered.
         self.unchecked = {"the network": None}
-        if withheld is None:
+        if not is_local:
             self.unchecked["the workers' own software and variables"] = None
         self._own = Run(store / os.urandom(8).hex())
         roots = _outermost(list(map(root_of, self._near)))
         self.project = Project(roots, skipped, str(self._own.directory), "" if is_sent else directory)
         self._packages = _dependencies.installed()
-        self._variables = _dependencies.Variables(self._own.directory, withheld)
         self._runs = {self._own.directory.name: self._own}
         self._products: dict[str, set[str]] = collections.defaultdict(set)
         self._memo: dict[object, Any] = {}
@@ -181,7 +178,6 @@ class Freshness:
 
     def prepare(self, identity: Identity, files: Files | None) -> tuple[Project, Callable[[bytes], Verdict]]:
         """For a new submission: what its worker must know, and the check for the record of a stored result."""
-        name, variables = self._variables.present()
         inputs = ""
         if files and (manifest := files.manifest()) is not None:
             inputs = f"inputs-{hash_of(files.digest())}"
@@ -190,8 +186,8 @@ class Freshness:
                 _inputs.store(file, manifest, self._first_manifest)
         base = getattr(files, "root", self.project.directory)
         vocabulary = Vocabulary(identity.texts)
-        submission = _Submission(identity.is_native, vocabulary, variables, time.monotonic(), inputs, base)
-        project = self.project._replace(named=places_outside(self.project.contains, identity.places), variables=name)
+        submission = _Submission(identity.is_native, vocabulary, time.monotonic(), inputs, base)
+        project = self.project._replace(named=places_outside(self.project.contains, identity.places))
         return project._replace(inputs=inputs), functools.partial(self._judge, submission)
 
     def discard_snapshot(self) -> None:
@@ -258,15 +254,9 @@ class Freshness:
         for package, modules in self._once(self._changed_packages, run):
             if modules is None or process.has_programs or not facts["import"].isdisjoint(modules):
                 return Verdict(f"the package {package!r} was installed, changed or removed")
-        if record.get("variables"):
-            before = self._once(_dependencies.stored_variables, run.directory, record["variables"])
-            changed = {name for name, _ in before.items() ^ submission.variables.items()}
-            if not process.has_programs and LISTED not in facts["variable"]:
-                # A library may fill the fields of a settings class from them.
-                is_field = submission.vocabulary.has_words if LISTED_BY_LIBRARY in facts["variable"] else None
-                changed = {name for name in changed if name in facts["variable"] or (is_field and is_field(name))}
-            if changed:
-                return Verdict(f"${min(changed)} has changed")
+        # Up to release 0.7.0, records named the variables that a call looked up, with `=` for all of them.
+        if any(name in os.environ or name.startswith("=") for name in facts["variable"]):
+            return Verdict("an earlier release may have given it other environment variables")
 
         # A record of release 0.6.0 has no manifest, but its identity stands for all declared files.
         if record.get("inputs") and record["inputs"] != submission.inputs:

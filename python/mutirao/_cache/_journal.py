@@ -4,7 +4,6 @@ Each executor has a *run directory* in the user's cache. Deleting it only makes 
 
 ```text
 snapshot    the project's files and the installed packages before the first call
-variables-* the hashes of the caller's environment variables, at each change
 inputs*     the manifests of the declared files: the first one, and how each differs from that
 products    a journal of the paths that the program or its calls have written
 *.journal   the accesses of one worker process
@@ -72,9 +71,8 @@ class Project(NamedTuple):
     run_directory: str
     # The caller's working directory.
     directory: str = ""
-    # Of one call: the places outside the project that it names, and the file with the caller's variables.
+    # Of one call: the places outside the project that it names.
     named: tuple[str, ...] = ()
-    variables: str = ""
     # The file with the manifest of its declared files, if it has any.
     inputs: str = ""
 

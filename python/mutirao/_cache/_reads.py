@@ -15,7 +15,7 @@ journal, and a call's record says how many of them apply. If the journal cannot 
 | watched, lost | the directory of the project is observed; events were dropped |
 | code, import, package | an own module was loaded; a top-level one was loaded or looked for; the hash of its files |
 | input | one of its declared files was used; see `_inputs` |
-| variable | an environment variable was looked up |
+| variable | an environment variable was looked up; only in records of releases up to 0.7.0 |
 | child, helper | the process has started a program; it has forked, or run a query such as `uname` |
 | native | it has loaded a library that looks for files without Python |
 """
@@ -105,7 +105,6 @@ class Reads:
         self._unwritten: list[Access] = []
         self._written = 0
         self._started_at = time.time()
-        self._variables = ""
         # The folders and patterns that are taken care of, and the versions of files whose hash is known.
         self._places: set[str] = set()
         self._mentions: collections.Counter[str] = collections.Counter()
@@ -121,9 +120,6 @@ class Reads:
         _tracing.install(self._observe, with_all_reads=True)
         _tracing.watch_paths(self._observe)
 
-    def see_variable(self, name: str) -> None:
-        self._see("variable", name)
-
     def begin(self, project: Project, named: Collection[str], inputs: str | None, view: View | None) -> None:
         """Call it in the directory of the call, with the files that the call names."""
         self._inputs = [inputs] if inputs else []
@@ -136,7 +132,6 @@ class Reads:
             self._enter(project)
         for watcher in self._watchers.values():
             self._keep([access for access in watcher.report(begins_call=True) if not access.path.endswith(GIT_HEAD)])
-        self._variables = project.variables
         for path in named:
             self._observe("name", path, True)
         for path in project.named:
@@ -389,13 +384,12 @@ class Reads:
             else:
                 # The journal may end in half a line, so nothing more is added.
                 self._project = self._project._replace(run_directory="")
-        count = sum(access.kind not in (*CONTENTS, "variable", "mention", "input") for access in self._unwritten)
+        count = sum(access.kind not in (*CONTENTS, "mention", "input") for access in self._unwritten)
         record = {
             "format": FORMAT,
             "run": self._run,
             "journal": [os.path.basename(self._journal), self._written],
             "accesses": self._unwritten + outputs if count <= _MAX_INLINE else None,
-            "variables": self._variables,
             "inputs": self._manifest,
             "is_here": self._caller.is_same_account,
             "sees_project": self._sees_project,

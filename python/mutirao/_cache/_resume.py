@@ -125,8 +125,7 @@ class ResumedCalls(Calls):
         if directory not in self._freshness:
             skipped = [*self.files.datasets, self.files.output_dir or ""] if self.files else []
             skipped = [path for path in skipped if path != directory]
-            withheld = self.bridge.not_inherited if self.is_local else None
-            self._freshness[directory] = Freshness(directory, skipped, withheld, bool(self.home.root))
+            self._freshness[directory] = Freshness(directory, skipped, self.is_local, bool(self.home.root))
         project, check = self._freshness[directory].prepare(identity, self.files)
         self._claim(call, identity, options, check)
         return project

@@ -11,7 +11,6 @@ import collections
 import concurrent.futures
 import contextlib
 import functools
-import json
 import os
 import secrets
 import sys
@@ -391,6 +390,8 @@ class Calls:
             return
         if isinstance(error, (ClusterError, JobError, SetupError)) and not error.__cause__ and self._replace(call):
             return
+        if error is not None and "STATUS" in job:
+            self.variables.tell_of_withheld()
         if report:
             self.home.add_left(set(report.get("left", ())).difference(report.get("appended", ())))
             self.home.tell_of_appended([] if self.files else report.get("appended", []))
@@ -484,8 +485,6 @@ class Calls:
 
     def _outcome(self, job: Fields, answer: Answer) -> tuple[Any, BaseException | None]:
         """Loads a result. If it needs a package that this program lacks, it tries again with the workers' wheels."""
-        if answer.variables:
-            self.variables.name_missed(json.loads(answer.variables))
         if answer.place:
             declares = self.files.declares if self.files and not self.home.root else None
             job["report"] = self.home.read(answer.place, declares)

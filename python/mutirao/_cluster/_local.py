@@ -107,6 +107,8 @@ class Cluster:
         names = {*self.variables, *os.environ} - {"NODE_TO", "NODE_SECRET_FILE", "NODE_TOKEN"}
         # The workers have a longer `PATH`, to find this Python.
         changed = {"PATH", *(name for name in names if os.environ.get(name) != self.variables.get(name))}
+        # They also set these for a job with files.
+        changed |= {"FILES", "INPUT", "OUTPUT"}.intersection(os.environ)
         return {name: os.environ.get(name) for name in changed}
 
     def provide(self, slots: int) -> None:

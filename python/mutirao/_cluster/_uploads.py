@@ -11,7 +11,7 @@ from .._code._kit import Kit
 from .._files import _own_path
 from .._files._project import MergedFiles
 from .._pickling._shared import File
-from . import _results, _variables
+from . import _results
 from ._bridge import Fields
 from ._calls import Call, Calls
 
@@ -84,7 +84,7 @@ class Uploads:
                 return variables.add_done_callback(functools.partial(self.submit_after, uploaded, call, job))
             if _has_failed(variables):
                 return self._calls.fail(call, _results.failure_of(variables.result()))
-            _variables.add_to(job, variables.result())
+            self._calls.variables.add_to(job, variables.result())
         if uploaded is self._stored or uploaded.done() and not _has_failed(uploaded):
             self._stored = uploaded
             _send(self._calls, [(call, job)], uploaded)

@@ -69,6 +69,8 @@ class Kit:
         self._imported: set[str] = set()
         self.initializer: bytes | None = None
         self.setup = b""
+        # The names and strings in all code that travels.
+        self.words: set[str] = set()
         self._may_load_any = False
         # Whether `write` would give something new.
         self.has_changed = True
@@ -126,6 +128,7 @@ class Kit:
         for name in _imported(code):
             self._add(name.partition(".")[0])
         words = set(words_in(code))
+        self.words |= words
         if not self._may_load_any and words & LOADERS:
             self._may_load_any = self.has_changed = True
         if self._deleted:
@@ -252,6 +255,13 @@ class Kit:
     def sources(self) -> list[bytes]:
         """The texts of the caller's own modules that travel."""
         return [self._modules[name.partition(".")[0]][path] for name, (path, *_) in self._origins.items()]
+
+    def texts(self) -> Iterator[bytes]:
+        """What the caller has written: the words of its code, its modules' files, the setup and the initializer."""
+        yield " ".join(self.words).encode(errors="replace")
+        for name in self._modules.keys() - LIBRARIES:
+            yield from (content for content in self._modules[name].values() if b"\0" not in content)
+        yield from (self.setup, self.initializer or b"")
 
     def _caller(self) -> bytes:
         path = _context.search_path()

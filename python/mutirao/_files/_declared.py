@@ -9,7 +9,7 @@ import os
 import secrets
 import stat
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
@@ -97,6 +97,12 @@ class Files:
     def has_private_file(self) -> bool:
         """Whether the last upload is known to keep its calls in the lab."""
         return self.uploaded.done() and "LAB_ONLY" in self.uploaded.result()
+
+    def sent_paths(self) -> Iterable[str]:
+        """The absolute paths of the inputs, including those in directories, at the last upload."""
+        datasets = {*self.datasets, *map(os.path.realpath, self.datasets)}
+        below = tuple(os.path.join(path, "") for path in datasets)
+        return (path for path in self._stamps if path not in datasets and not path.startswith(below))
 
     def _look(self) -> dict[str, object]:
         begun = time.monotonic()

@@ -16,7 +16,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
@@ -79,6 +79,7 @@ class MergedFiles(Files):
         # The snapshots that the bridge has, and the one whose names `_changes` has.
         self._snapshots: set[Future[Fields]] = set()
         self._known: Future[Fields] | None = None
+        self._names: list[str] = []
         self._has_merged = False
         self._told: set[str] = set()
         self._held: list[Callable[[], None]] = []
@@ -109,7 +110,12 @@ class MergedFiles(Files):
     def _follow_upload(self) -> None:
         if self._known is not self.uploaded and self.uploaded.done():
             self._known = self.uploaded
-            self._changes.end_upload(self.uploaded.result().pop("NAMES", ()))
+            self._names = self.uploaded.result().pop("NAMES", [])
+            self._changes.end_upload(self._names)
+
+    def sent_paths(self) -> Iterable[str]:
+        self._follow_upload()
+        return (os.path.join(self.root, os.fsdecode(name.encode("latin-1"))) for name in self._names)
 
     def refresh(self, calls: dict[str, Call]) -> bool:
         if not self._has(os.curdir):

@@ -29,10 +29,11 @@ class Answer(NamedTuple):
     pickled: bytes | memoryview
     # Whether the pickle is a description for `_dataframes.rebuild`.
     is_described: bool = False
-    # The reports of `_versions`, `_workdir`, `_environ`, `_reads` and `_classes`.
+    # The reports of `_versions`, `_workdir`, `_reads` and `_classes`.
     versions: bytes = b""
     place: bytes = b""
-    variables: bytes = b""
+    # Only stored answers of releases up to 0.7.0 have anything here.
+    unused: bytes = b""
     reads: bytes = b""
     classes: bytes = b""
 

@@ -13,6 +13,7 @@ import marshal
 import os
 import site
 import sys
+import time
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
@@ -157,6 +158,8 @@ class Caller:
                 os.environ.pop(name, None)
             else:
                 os.environ[name] = value
+            if name == "TZ" and sys.platform != "win32":
+                time.tzset()
 
     def _find_shared(self) -> None:
         marks = self._about["marks"]

@@ -29,7 +29,7 @@ from .._errors import name_of
 from .._files import _root
 from .._pickling import _answers, _columns, _data, _memmaps
 from .._software import _versions
-from . import _environ, _imports, _initializer, _sandbox
+from . import _imports, _initializer, _sandbox
 from ._lifetime import Lifetime
 from ._time_limit import TimeLimit, leave_signals_to_main_thread
 from ._workdir import NotAtHome, Place
@@ -299,7 +299,6 @@ def main() -> None:
         reads = Reads(caller)
     # Executors see from this that they are inside a call.
     os.environ.setdefault("MUTIRAO_CALL_HAS", "")
-    _environ.watch(reads.see_variable if reads else None)
     requests = _shutdown.Requests(channel.requests)
     failure = b""
     for line in requests:
@@ -341,7 +340,6 @@ def main() -> None:
             is_described,
             versions=used.report(caller.provided, has_failed=bool(failure)),
             place=place.leave(),
-            variables=_environ.encoded_report(setup),
             reads=reads.end() if reads else b"",
             classes=named[2] if named else b"",
         )

@@ -6,7 +6,7 @@ os.environ["MODE"] = "fast"
 rule implicit:
     input: "data/a.txt", "account"
     output: "all.txt"
-    shell: "(cat {input}; printenv TOKEN MODE; echo ${{COLOUR:-none}}) > {output}"
+    shell: "(cat {input}; printenv TOKEN MODE $(echo shade | tr a-z A-Z) project; echo ${{COLOUR:-none}}) > {output}"
 
 rule account:
     output: "account"
