@@ -156,7 +156,7 @@ def try_to_read(account, options, jobs, files):
     for job in jobs:
         lines += [f"mutirao job show {job} {options} {how}" for how in ("--json", f"--reproduce copy-{job}")]
     read = f"sh -c 'cat {' '.join(map(str, files))} | gzip -cdf'"
-    lines += [read, f"mutirao submit {options} --neighbours --needs owners --wait -- {read}"]
+    lines += [read, f"mutirao submit {options} --neighbours --needs owners --workdir . --wait -- {read}"]
     return account.attempt("; ".join(lines))
 
 
