@@ -154,7 +154,8 @@ def cancel_returned_guest(lab: Lab) -> str | None:
 
 def run(lab: Lab, style: str, is_guest: bool = False) -> Result:
     options = ["--wait", f"--attempts={2 if is_guest else 1}", "--slots=2", "--job-timeout=150", f"--input={style}.sh"]
-    client = lab.begin("submit", *options, "--", "bash", f"{style}.sh")
+    # A named batch keeps the job's files out of this directory.
+    client = lab.begin("submit", f"--batch=run-{os.urandom(6).hex()}", *options, "--", "bash", f"{style}.sh")
     for _ in range(LONGEST):
         with suppress(subprocess.TimeoutExpired):
             output, errors = client.communicate(timeout=1)

@@ -40,7 +40,7 @@ spinning() { test $(pgrep -cf "^awk .* guest-$PORT") = $1; }
 lend $(nproc) --confined
 before=$(compute)
 spin="awk 'BEGIN { while (1); }' guest-$PORT"
-guests=$(for n in $(seq $(nproc)); do "$NODE" submit shell.run -- sh -c "setsid -w $spin || $spin"; done | cut -d " " -f 1)
+guests=$(for n in $(seq $(nproc)); do "$NODE" submit --workdir . shell.run -- sh -c "setsid -w $spin || $spin"; done | cut -d " " -f 1)
 await spinning $(nproc)
 beside=$(compute)
 spinning $(nproc)

@@ -35,6 +35,11 @@ const DIFFERENCES: &[AllowedDifference] = &[
         recorded: "[NAME]...",
         current: "<NAME>...",
     },
+    AllowedDifference {
+        commands: &["submit"],
+        recorded: "--workdir <DIR>  [default: ., the worker's own]",
+        current: "--workdir <DIR>  [default: the current directory]",
+    },
     AllowedDifference { commands: &["value set"], recorded: "[VALUE]", current: "<VALUE>" },
     AllowedDifference {
         commands: &["each"],

@@ -137,7 +137,8 @@ fn environments_are_skipped_and_what_is_written_to_the_parent_is_kept() {
     assert_contains(&project.sh(1, "$M ::: 'mkdir ../results; echo 7 > ../results/r'"), r#"wrote "../results""#);
     assert_eq!(project.sh(0, "cat .mutirao-conflicts/*/.mutirao-parent/results/r"), "7");
     assert_contains(&project.sh(1, "$M ::: 'mkdir -p ../../far; echo 7 > ../../far/r'"), r#"left behind: "../../far""#);
-    assert_contains(&project.sh(0, "$0 submit --wait --input a -- cp a .."), "wrote to `..`");
+    assert_contains(&project.sh(1, "$0 submit --wait --input a -- cp a .."), r#"wrote "../a""#);
+    assert_contains(&project.sh(0, "$0 submit --wait --batch b --input a -- cp a .."), "wrote to `..`");
 }
 
 #[test]

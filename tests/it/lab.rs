@@ -152,7 +152,7 @@ fn members_have_their_own_batches_at_all_masters_and_change_others_only_on_purpo
 fn members_share_a_key_only_for_the_same_work() {
     let alpha = lab("alpha");
     let [ana, bob] = ["--client ana", "--client bob"].map(|role| invited(&alpha, role, ""));
-    let plain = "node submit --wait --key plain -- date +%N";
+    let plain = "node submit --wait --key plain --workdir . -- date +%N";
     assert_eq!(ana.ok(plain), bob.ok(plain));
     bob.fails("node submit --wait --key plain -- echo bob", "a job of ana already has this key");
     let with_input = "pwd >own; node submit --wait --key input --input own -- cat own";

@@ -82,7 +82,7 @@ fn both_labs_stop_each_others_jobs_whichever_of_them_revokes() {
         let rui = invited(&alpha, "--neighbour rui", &format!("{LOCAL} --name rui --has rui"));
         let guests = [(&alpha, "rui"), (&rui, "alpha")].map(|(borrower, lender)| {
             let guest = EndlessCommand::new(borrower, "guest");
-            borrower.ok(&format!("NODE_NEIGHBOURS=1 node submit --needs {lender} -- {}", guest.words()));
+            borrower.ok(&format!("NODE_NEIGHBOURS=1 node submit --needs {lender} --workdir . -- {}", guest.words()));
             guest.wait_until_running_is(true);
             guest
         });

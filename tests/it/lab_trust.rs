@@ -61,8 +61,11 @@ fn a_plain_machines_commands_are_sandboxed_on_other_machines_through_retries_and
     let pc = invited(&alpha, "", "--name pc --has pc --slots 1");
     assert_eq!(["pc", "home"].map(|at| pc.ok(&is_sandboxed_at(at))), ["0", "1"]);
     let peek = format!("sh -c 'cat {}/secret | wc -c'", alpha.path(LAB).display());
-    pc.fails(&format!("node submit --wait --needs home -- {peek}"), "invite --trust");
-    pc.fails(&format!("node submit --wait --needs home -- cat {}/secret", alpha.path(LAB).display()), "invite --trust");
+    pc.fails(&format!("node submit --wait --needs home --workdir . -- {peek}"), "invite --trust");
+    pc.fails(
+        &format!("node submit --wait --needs home --workdir . -- cat {}/secret", alpha.path(LAB).display()),
+        "invite --trust",
+    );
 
     alpha.ok("node down; node up");
     let job = alpha.ok("node job ls --status failed | awk '/wc -c/ {print $1}'");

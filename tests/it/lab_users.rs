@@ -75,8 +75,11 @@ fn a_users_commands_and_setups_stay_sandboxed_through_retries_and_restarts() {
     assert_eq!(ana.ok("cat a.txt.up"), "B");
 
     ana.fails(&format!("node submit --wait --setup 'cat {secret}' -- true"), "Permission denied");
-    ana.fails(&format!("node submit --wait -- {HIDDEN_DENIAL}"), "the sandbox");
-    ana.fails(&format!("node submit --wait --batch peek -- sh -c 'cat {secret} | wc -c'"), "NOK: the sandbox denied");
+    ana.fails(&format!("node submit --wait --workdir . -- {HIDDEN_DENIAL}"), "the sandbox");
+    ana.fails(
+        &format!("node submit --wait --batch peek --workdir . -- sh -c 'cat {secret} | wc -c'"),
+        "NOK: the sandbox denied",
+    );
     alpha.ok("node down; node up");
     // Even an administrator's retry with other needs keeps the sandbox.
     let job = alpha.ok("node job ls --batch ana__peek | awk '/ana/ {print $1}'");
@@ -109,6 +112,8 @@ fn a_denial_at_a_neighbour_fails_a_users_job() {
     let _rui = invited(&alpha, "--neighbour rui", &format!("{LOCAL} --has far"));
     let ana = invited(&alpha, "--user ana", "");
     assert_eq!(ana.ok_as_guest("node submit --wait --neighbours --needs far -- sh -c 'echo $JOB_CONFINED'"), "1");
-    let line = format!("node submit --wait --neighbours --needs far -- {HIDDEN_DENIAL} || node job ls --status failed");
+    let line = format!(
+        "node submit --wait --neighbours --needs far --workdir . -- {HIDDEN_DENIAL} || node job ls --status failed"
+    );
     assert!(ana.ok_as_guest(&line).contains("the sandbox"));
 }

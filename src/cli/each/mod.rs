@@ -23,6 +23,7 @@ use std::path::PathBuf;
 use clap::Args;
 use mutirao_batch::inputs::{EachInput, Shell};
 use mutirao_cli_support::{CliResult, CommandError};
+use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::engine::piped_input::has_piped_input;
 use mutirao_client::engine::spill_map::SpillMap;
 use mutirao_client::engine::{BatchPlan, BatchRun, DefaultBash};
@@ -152,6 +153,9 @@ pub(crate) fn run(mut args: EachArgs) -> CliResult {
     args.job.complete(&mut args.files.input, &args.files.dataset).map_err(CommandError::usage)?;
     if args.returns_files() {
         args.files.output.push(".".into());
+        // A checkpoint that has the same name in all jobs is their state, and would only conflict.
+        let common = args.job.table.checkpoints.iter().filter(|path| !path.contains('{'));
+        args.files.discard.extend(common.map(|path| format!("/{}", name_in_job(path.as_ref()))));
     }
     let (mut inputs, total, mut paths) = args.open().map_err(unsent)?;
     if args.dry_run && !args.job.update {

@@ -39,6 +39,7 @@ use mutirao_conventions::software;
 use mutirao_files::attached::{OutputsSummary, WHOLE_DIRECTORY};
 use mutirao_os::PROGRAM;
 use mutirao_wire::batch::digest;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{is_name_char, quoted_line, shell_word};
 use mutirao_wire::{Address, BatchName, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch};
@@ -623,6 +624,9 @@ fn format_result(args: &SubmitArgs, outcome: Result<NodeReply, AskError>, stream
                 args.job.project.get(),
             );
             shown.err.extend(note.map(|note| note + "\n"));
+        }
+        if args.has_default_dir() && answer.codes.cause() == Cause::NoDirectory {
+            shown.err += "note: if the command needs none of your files, add `--workdir .`\n";
         }
         return shown;
     }

@@ -90,7 +90,7 @@ fn a_user_changes_only_its_own_jobs() {
         let output = command(words(line)).env("NODE_TO", &to).env("NODE_TOKEN_FILE", file).output().unwrap();
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
-    let printed = run("ana", "submit -- cat forgotten");
+    let printed = run("ana", "submit --input Cargo.toml -- cat forgotten");
     let job = printed.split(' ').next().unwrap();
     assert_contains(&run("ana", &format!("job show {job} --wait")), "NOK");
     let retry = format!("job retry {job} --input {}", keys.file("forgotten", "found"));

@@ -70,6 +70,9 @@ impl SandboxFixture {
     fn submit(&self, to: &TestMaster, options: &str, line: &str) -> Command {
         let wait = format!("--wait={}", GUEST_DEADLINE.as_secs());
         let mut submit = command(["submit", "--to", &to.address(), &wait, "--neighbours", "shell.run"]);
+        if !options.contains("--input") {
+            submit.arg("--workdir=.");
+        }
         submit.args(options.split_whitespace()).args(["--", "sh", "-c", line]).current_dir(&self.home);
         submit
     }
@@ -497,7 +500,7 @@ fn private_namespaces_and_mounts_do_not_change_what_a_guest_computes() {
     assert_ne!(print_pid(), print_pid());
 
     fs::write(fixture.path("line"), "").unwrap();
-    let outcome = |line: &str| exits(0, &mut fixture.submit(&fixture.borrower, "--input line", line));
+    let outcome = |line: &str| exits(0, &mut fixture.submit(&fixture.borrower, "--input line --batch kept", line));
     let moves = "echo a >/tmp/a; ln /tmp/a b; ln -L b /tmp/c; mkdir /tmp/d; \
         python3 -c 'import os; os.rename(\"/tmp/d\", \"d\"); os.replace(\"b\", os.environ[\"HOME\"] + \"/b\")'; \
         stat -c %h ~/b; ls -d d; fallocate -l 1M f; du -k f | cut -c1-2; mv f /tmp; \

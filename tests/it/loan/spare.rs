@@ -33,6 +33,7 @@ fn a_busy_lender_runs_only_jobs_that_cannot_run_elsewhere() {
             &home.address(),
             "--neighbours",
             "--attempts=1",
+            "--workdir=.",
             "shell.run",
             "--",
             "sha1sum",

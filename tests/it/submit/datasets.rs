@@ -88,7 +88,8 @@ fn a_forgotten_file_is_named_once() {
         ("each --batch a --update true ::: data/a data/b", "", Some("data/a")),
         ("each --input data true ::: data/a LINE", "my notes", Some("my notes")),
         ("submit --input data/a -- true data/a --in=data/b", "", Some("data/b")),
-        ("submit -- sh -c LINE", "true data/*", Some("data/")),
+        ("submit -- sh -c LINE", "true data/*", None),
+        ("submit --checkpoint state -- sh -c LINE", "true data/*", Some("data/")),
         ("each --batch b --update --dataset @/data true ::: data/a @/data/b /bin/sh /dev/null /tmp .", "", None),
         ("each --output {} LINE ::: data/a", "touch {} > data/b", None),
     ] {

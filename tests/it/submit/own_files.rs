@@ -38,19 +38,48 @@ impl UserFilesFixture {
 }
 
 #[test]
+fn a_command_changes_the_users_directory_whether_it_runs_there_or_in_a_private_one() {
+    let fixture = UserFilesFixture::new();
+    fixture.ok("echo 1 > a; node submit --wait -- cp a b; node submit --wait --input b -- cp b c");
+    fixture.ok("node submit --wait --setup 'echo 2 > made' -- cp made d");
+    fixture.ok("node each --input {} --checkpoint step 'echo {} > step; cp {} {}.copy' ::: c d");
+    assert_eq!(fixture.ok("echo *; cat *.copy"), "a b c c.copy d d.copy\n1\n2\n");
+}
+
+#[test]
+fn a_command_that_reads_gets_the_piped_input_or_fails() {
+    let fixture = UserFilesFixture::new();
+    fixture.ok("seq 3 > in; echo old > keep");
+    for line in [
+        "seq 5 | node submit --wait -- wc -l",
+        "seq 5 | node submit --output keep -- sh -c 'cat | sort > keep'",
+        "node submit --project -- sh -c 'sort > keep' < in",
+        "seq 5 | node each 'wc -l; : {}' ::: a",
+        // This pipe is empty and stays open.
+        "mkfifo ../pipe; node submit --wait -- cat 0<> ../pipe",
+    ] {
+        fixture.assert_stderr(line, 1, "--input -");
+    }
+    assert_eq!(fixture.ok("node submit --wait -- cat keep 0<> ../pipe"), "old\n");
+    assert_eq!(fixture.ok("node submit --wait --input - -- cat < in"), "1\n2\n3\n");
+    let each_line = "while read n; do node submit --wait -- echo $n; done";
+    assert_eq!(fixture.ok(&format!("{each_line} < in; seq 4 5 | {each_line}")), "1\n2\n3\n4\n5\n");
+}
+
+#[test]
 fn each_job_gets_only_its_own_files_and_its_outputs_arrive_in_place() {
     let fixture = UserFilesFixture::new();
     fixture.ok("mkdir in; echo 1 > in/a.txt; echo 2 > 'in/b c.txt'");
     fixture.ok("node each --batch b --input {} --output out/{/.} 'cat in/* > out/{/.}' ::: in/*");
     assert_eq!(fixture.ok("cat out/a 'out/b c'"), "1\n2\n");
     // gzip refuses a file that has a second hard link.
-    assert_eq!(fixture.ok("node each --after b --take out/{} 'gzip out/{} && ls out' ::: a"), "a.gz\n");
+    assert_eq!(fixture.ok("node each --batch c --after b --take out/{} 'gzip out/{} && ls out' ::: a"), "a.gz\n");
     let job = r#"{"SERVICE":"shell","PARAMS":{"line":"ls out"},"AFTER":"b"}"#;
     assert!(
         fixture.ok(&format!("echo '{job}' | node submit --file - --wait --after b --take out/a")).contains(r#""a\n""#)
     );
     fixture.assert_stderr("node each --after b --take {} cat ::: typo", 1, "matches no file");
-    fixture.assert_stderr("node each --input {} gzip ::: in/a.txt", 0, "--output-dir DIR");
+    fixture.assert_stderr("node each --batch d --input {} gzip ::: in/a.txt", 0, "--output-dir DIR");
     fixture.assert_stderr("node each --input {} true ::: $PWD/in/a.txt", 0, "write {/}");
 }
 

@@ -142,8 +142,12 @@ fn a_job_gets_real_files_and_nothing_of_another_job() {
     let setup = "mkdir made env && ls > made/list && cp made/list env/pyvenv.cfg && rm source";
     for file in ["$(find made -type f)", "env/pyvenv.cfg"] {
         let line = format!("test ! -e source && echo {{}} >> {file} && xargs < {file}");
-        let mut each =
-            project.command(&master, "each -k --input source --input {}", setup, &[&line, ":::", "a", "b", "c"]);
+        let mut each = project.command(
+            &master,
+            "each -k --batch b --input source --input {}",
+            setup,
+            &[&line, ":::", "a", "b", "c"],
+        );
         assert_eq!(exits(0, &mut each).0, "env made source a\nenv made source b\nenv made source c\n");
     }
 }

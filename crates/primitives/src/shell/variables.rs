@@ -130,6 +130,8 @@ pub fn selects_software(line: &str) -> bool {
 pub fn ignores_directory(line: &str) -> bool {
     const COMMANDS: &str =
         "echo printf sleep true false : exit seq expr factor hostname uname nproc whoami id printenv";
+    // This redirection opens no file.
+    let line = &format!("{line} ").replace(">&2 ", " ").replace(">&2;", ";");
     let is_harmless = |first: &&str| list_contains(COMMANDS, first.trim_end_matches([')', '"']));
     !line.contains(['<', '>', '*', '?', '[', '`', '~'])
         && !line.contains("PWD")
@@ -169,6 +171,7 @@ mod tests {
     #[test]
     fn only_known_commands_without_paths_ignore_the_directory() {
         assert_eq!(["echo hello a.txt", "sleep 1 && echo \"$(hostname)\" a"].map(ignores_directory), [true; 2]);
+        assert_eq!(["echo a >&2; echo b >&2", "printenv A", "echo >&2x"].map(ignores_directory), [true, true, false]);
         for line in ["ls", "echo *", "echo > a", "echo $(cat a)", "echo $PWD", "A='b echo ' rm a", "A=$(id) rm a"] {
             assert!(!ignores_directory(line), "{line}");
         }
