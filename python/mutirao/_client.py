@@ -101,8 +101,10 @@ class Client:
         }
         if neighbours is False:
             variables = {**(variables or os.environ), "NODE_NEIGHBOURS": "0"}
+        # An empty pipe that is not closed yet would count as input that the jobs do not get.
+        source: dict[str, Any] = {"input": text} if text else {"stdin": subprocess.DEVNULL}
         ran = subprocess.run(
-            command, input=text, capture_output=True, encoding="utf-8", errors="surrogateescape", env=variables
+            command, **source, capture_output=True, encoding="utf-8", errors="surrogateescape", env=variables
         )
         if check and ran.returncode != 0:
             raise ClusterError(ran.stderr.strip())

@@ -381,6 +381,19 @@ def without_settings_digests(lines: list[str], stored: list[str]) -> list[str]:
     return [re.sub(pattern, r"\1<limits>", line) if at in changed else line for at, line in enumerate(lines)]
 
 
+def without_default_directory(case: Case, found: list[str]) -> tuple[list[str], list[str]]:
+    """The stored and the found lines. A new job of `submit` names the current directory, and so has another identity."""
+    here = f',"dir":"{BASE}/home/{case.name}"'
+    if not case.name.startswith("submit-") or not any(here in line for line in found):
+        return case.expected, found
+
+    def masked(line: str) -> str:
+        line = line.replace(here, "").replace(',"dir":"."', "")
+        return re.sub(r'(IDENTITY="\w+-)\w+', r"\1command", line)
+
+    return list(map(masked, case.expected)), list(map(masked, found))
+
+
 def holds(fact: str, stored: list[str], found: list[str]) -> bool:
     expected = without_call_digests(without_settings_digests(list(map(without_ignored_fields, stored)), stored))
     # Stored jobs still show their `TREE`.
@@ -398,7 +411,7 @@ def check(cases: list[Case]) -> int:
     faults = 0
     with cluster("new", "licence=2,later", cases):
         for case, lines in zip(cases, observe_all(cases), strict=True):
-            faults += not holds(f"{case.name} submits the same jobs", case.expected, lines)
+            faults += not holds(f"{case.name} submits the same jobs", *without_default_directory(case, lines))
     stored = [case for case in cases if case.stored]
     with cluster("stored", "licence=2,later", stored):
         for case, lines in zip(stored, observe_all(stored), strict=True):
