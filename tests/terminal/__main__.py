@@ -127,7 +127,8 @@ def check(row: Row, site: Site, entrance: str, expected: Outcome, fix: str = "")
     found = run(row, site, entrance, fix)
     wrong = differences(found, expected, entrance)
     is_advised = bool(row.advice) and not fix and site.name in row.advice_on and row.advice in found.errors
-    lacks_directory = not site.is_shared and "--project" not in entrance and "--project" in found.errors
+    blames_directory = any("directory" in line and "--project" in line for line in found.errors.splitlines())
+    lacks_directory = not site.is_shared and "--project" not in entrance and blames_directory
     is_refused = bool(wrong) and found.code != 0 and (is_advised or lacks_directory)
     if is_refused:
         changed = [path for path, state in found.before.items() if found.files.get(path) != state]

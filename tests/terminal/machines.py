@@ -173,6 +173,7 @@ def create_machines(program: Path) -> Iterator[dict[str, Site]]:
     shutil.copy(program, root / "bin/mutirao")
     shutil.copytree(Path(__file__).resolve().parents[2] / "python/mutirao", root / "python/mutirao")
     shutil.copytree(Path(cloudpickle.__file__).parent, root / "python/cloudpickle")
+    subprocess.run(["/usr/bin/python3", "-m", "compileall", "-q", root / "python"], check=True)
     (root / "client.py").write_text(CLIENT)
     subprocess.run(["mount", "--bind", root, "/home"], check=True)
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
