@@ -199,6 +199,11 @@ impl KnownMasters {
         self.state().cluster.is_some()
     }
 
+    /// Whether the node at this address has answered a greeting, or belongs to a cluster that has.
+    pub(crate) fn has_identified(&self, address: &Address) -> bool {
+        self.has_discovered() || self.state().find_mut(address).is_some_and(|master| master.id.is_some())
+    }
+
     pub(crate) fn is_protected(&self) -> bool {
         self.state().is_protected
     }

@@ -22,7 +22,7 @@ pub use search::{
 };
 pub use split::{between_quotes, possible_paths, words};
 pub use syntax::{HereDoc, ShellLexer, SyntaxContext, is_name_char};
-pub use variables::{VariableUse, ignores_directory, selects_software, used_variables};
+pub use variables::ignores_directory;
 
 /// The shell that runs command lines on the workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -156,7 +156,7 @@ impl Workspace {
         self.setups.as_ref()?.environment.as_ref()
     }
 
-    /// Sets the function that fetches the variables of `--inherit-env`.
+    /// Sets the function that fetches the job's inherited variables.
     pub fn set_variables_source(&self, fetch: impl Fn() -> io::Result<InheritedVariables> + Send + Sync + 'static) {
         self.variables.get_or_init(|| MasterCallback(AssertUnwindSafe(Box::new(fetch))));
     }

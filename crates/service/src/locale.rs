@@ -2,7 +2,7 @@
 //! separator.
 //!
 //! The master adds [`current_variables`] to a command's `PARAMS`: as `locale` for a neighbour, and as `default_locale`
-//! for its own lab's workers. `--env`, `--inherit-env` and, within the job's own lab, `up --env` take precedence. A
+//! for its own lab's workers. `--env`, inherited variables and, within the job's own lab, `up --env` take precedence. A
 //! worker without that zone or locale keeps its own and warns, because the C library would silently fall back to UTC or
 //! ASCII. It still runs the command, since most commands depend on neither.
 

@@ -21,6 +21,7 @@ use mutirao_os::{create_dir, create_scratch_dir, sync_dir};
 use mutirao_wire::doctor::DISK_LOW_BYTES;
 use mutirao_wire::files::{FolderListing, HOLD, MAX_FILES};
 use mutirao_wire::stable_text::format_stable;
+use mutirao_wire::terminal::VARIABLES_FILE;
 use uuid::Uuid;
 
 use super::disk::if_found;
@@ -87,6 +88,8 @@ pub struct FileUpload<'a> {
     file: ContentFile,
     bytes: u64,
     total: Option<u64>,
+    /// Whether the maximum file size applies.
+    is_limited: bool,
 }
 
 impl FileStore {
@@ -287,7 +290,11 @@ impl FileStore {
         from: u64,
         total: Option<u64>,
     ) -> io::Result<FileUpload<'_>> {
-        self.check_size(total.unwrap_or(0))?;
+        // Every command has variables, so they are small by a limit of their own, and no limit for files stops them.
+        let is_limited = folder != VARIABLES_FILE;
+        if is_limited {
+            self.check_size(total.unwrap_or(0))?;
+        }
         let dir = self.set_dir(set);
         let path = self.path(set, folder, name, false);
         let stem = self.stem(set, folder, name);
@@ -308,13 +315,15 @@ impl FileStore {
         }
         // `FileUpload::end` syncs these directories.
         create_scratch_dir(&self.dir)?;
-        check_space(&self.dir, missing, uploads.values().sum())?;
+        if is_limited {
+            check_space(&self.dir, missing, uploads.values().sum())?;
+        }
         let syncs = self.syncs_of(&dir, !dir.exists());
         create_scratch_dir(&dir)?;
         let file = ContentFile::write(&path, &self.cipher, &format!("{set}/{folder}/{name}"), from)?;
         uploads.insert(path.clone(), missing);
         self.indexes().entry(dir).and_modify(|index| _ = index.insert(stem));
-        Ok(FileUpload { store: self, syncs, path, file, bytes: from, total })
+        Ok(FileUpload { store: self, syncs, path, file, bytes: from, total, is_limited })
     }
 
     fn check_size(&self, bytes: u64) -> io::Result<()> {
@@ -377,7 +386,9 @@ impl FileUpload<'_> {
     fn try_append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let before = self.bytes;
         self.bytes += bytes.len() as u64;
-        self.store.check_size(self.bytes)?;
+        if self.is_limited {
+            self.store.check_size(self.bytes)?;
+        }
         self.file.append(bytes)?;
         if before / SYNC_EVERY == self.bytes / SYNC_EVERY {
             return Ok(());

@@ -40,7 +40,10 @@ pub(crate) enum TransferGrant {
     /// Store inherited environment variables in this set.
     StoreVariables(String),
     /// Read the inherited environment variables in this set.
-    FetchVariables(String),
+    FetchVariables {
+        set: String,
+        is_for_neighbour: bool,
+    },
     /// Keep this connection open and idle in the given pool, so that the master can later use it to send requests to
     /// the worker.
     Park(Arc<LinkPool>),
@@ -284,7 +287,7 @@ impl Transfers<'_> {
             return Ok(TransferGrant::Write(WriteGrant::for_attempt(attempt, lender, folder)));
         }
         if request.action == LinkAction::Variables {
-            return self.grant_fetch_variables(&attempt, lender.is_some());
+            return self.grant_fetch_variables(&attempt, lender.as_deref(), is_speculative);
         }
         if request.action == LinkAction::Start {
             self.notify_file_event(attempt.clone(), FileEvent::RequestsStart);

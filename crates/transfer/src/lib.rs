@@ -153,6 +153,7 @@ struct SharedFiles {
     /// Serialises the replication of environment variables. Many jobs share them, and a master accepts only one upload
     /// of a file at a time.
     pushing_variables: std::sync::Mutex<()>,
+    fetched_variables: variables::FetchedVariables,
     /// On a worker: the recently used input trees.
     trees: MemoCache<worker::RunInputs>,
     spares: SpareCheckouts,
@@ -326,6 +327,7 @@ impl TransferState {
                 last_search: Default::default(),
                 imports: MemoCache::default(),
                 pushing_variables: Default::default(),
+                fetched_variables: Default::default(),
                 trees: MemoCache::default(),
                 spares: SpareCheckouts::default(),
                 forwarder: settings.forward_port.map(worker::Forwarder::new),

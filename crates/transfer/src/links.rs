@@ -54,7 +54,9 @@ pub(crate) fn serve(shared: &SharedFiles, mut link: TransferLink, rights: &Right
         match granted {
             Err(error) => link.answer(Err(error))?,
             Ok((TransferGrant::StoreVariables(set), request)) => link.answer(shared.store_variables(&set, &request))?,
-            Ok((TransferGrant::FetchVariables(set), _)) => link.answer(shared.fetch_variables(&set))?,
+            Ok((TransferGrant::FetchVariables { set, is_for_neighbour }, _)) => {
+                link.answer(shared.fetch_variables(&set, is_for_neighbour))?
+            }
             Ok((TransferGrant::Park(pool), _)) => {
                 return link.answer(Ok(LinkAnswer::default())).map(|()| pool.park(link));
             }

@@ -216,7 +216,11 @@ impl BorrowerRoute {
                 let answer = ask(worker, &|peer| peer.roots());
                 worker.answer(answer).map(|()| false)
             }
-            LinkAction::Amend | LinkAction::Variables | LinkAction::Look => {
+            LinkAction::Variables => {
+                let answer = ask(worker, &|peer| peer.variables());
+                worker.answer(answer).map(|()| false)
+            }
+            LinkAction::Amend | LinkAction::Look => {
                 worker.answer(Err(io::ErrorKind::PermissionDenied.into())).map(|()| false)
             }
             LinkAction::Start => {

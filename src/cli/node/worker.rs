@@ -340,9 +340,6 @@ impl WorkerArgs {
         options.setup.protocols.resources.lend_slots = self.lend_slots;
         options.setup.protocols.resources.has_gpu_slots = self.slots.is_none() && SlurmAllocation::current().is_none();
         options.setup.protocols.resources.trusted_circles = trusted_circles(&self.trust_circle.unwrap_or_default())?;
-        if self.confine != Some(true) {
-            options.setup.protocols.resources.variables = mutirao_conventions::variables::variable_checksums();
-        }
         let sandbox_policy = SandboxPolicy {
             applies_to_all: self.confine == Some(true),
             shared: self.share.unwrap_or_default(),

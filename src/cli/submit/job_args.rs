@@ -14,7 +14,7 @@ use mutirao_client::advisor::AdvisorOptions;
 use mutirao_client::ask::RequestChannel;
 use mutirao_client::batches::KeepPolicy;
 use mutirao_client::engine::naming::name_in_job;
-use mutirao_client::engine::terminal::{InheritedEnv, TerminalSurvey, exported};
+use mutirao_client::engine::terminal::{InheritMode, InheritedEnv, TerminalSurvey, exported};
 use mutirao_client::engine::{BatchMode, BatchPlan, long_output_set};
 use mutirao_client::files::bundle::SoftwareBundle;
 use mutirao_client::project::Project;
@@ -48,7 +48,7 @@ pub(crate) struct JobSettings {
 
     /// Let neighbouring labs run the jobs too; they then get the jobs' commands, variables and files. NODE_NEIGHBOURS=1
     /// makes this the default
-    #[arg(long, conflicts_with_all = ["local", "inherit_env"])]
+    #[arg(long, conflicts_with = "local")]
     neighbours: bool,
 
     /// Set an environment variable; without =VALUE, use its current value; can be repeated. Other users are not
@@ -56,12 +56,12 @@ pub(crate) struct JobSettings {
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = parse_env)]
     pub(crate) env: Vec<(String, String)>,
 
-    /// Pass your shell environment to the jobs; includes environment variables, exported functions and the choice of
-    /// shell. Values are never listed, and the jobs run only on their own master's workers
-    #[arg(long)]
-    inherit_env: bool,
+    /// Pass all your credentials and your choice of shell too; the jobs then run only on their own master's workers.
+    /// By default, jobs get your other variables, and the credentials that they name. With =false, they get none
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    inherit_env: Option<bool>,
 
-    /// What [`JobSettings::complete`] has found for `--inherit-env`.
+    /// The variables that [`JobSettings::complete`] has found.
     #[arg(skip)]
     pub(crate) inherited: Option<InheritedEnv>,
 
@@ -131,13 +131,21 @@ impl JobSettings {
         Ok(())
     }
 
-    /// Adds the files of `--setup-input` to `inputs`, captures the environment for `--inherit-env`, and prints a note
+    /// Adds the files of `--setup-input` to `inputs`, captures the terminal's variables, and prints a note
     /// if `--stop-within` exceeds the workers' default limit.
     pub(crate) fn complete(&mut self, inputs: &mut Vec<PathBuf>, datasets: &[PathBuf]) -> Result<(), String> {
-        if self.inherit_env {
+        let inherits_all = self.inherit_env == Some(true);
+        if inherits_all && self.neighbours {
+            return Err("--neighbours cannot be used with --inherit-env, whose credentials stay in the lab".to_owned());
+        }
+        if self.inherit_env != Some(false) {
             let mut variables = exported();
             variables.0.extend(mutirao_service::locale::local_zone().map(|zone| ("TZ".to_owned(), zone.into())));
-            let inherited = InheritedEnv::new(variables, self.conda.is_some() || self.software.is_some());
+            if !inherits_all {
+                variables.0.retain(|name, _| self.env.iter().all(|(given, _)| given != name));
+            }
+            let mode = if inherits_all { InheritMode::All } else { InheritMode::Default };
+            let inherited = InheritedEnv::new(variables, mode, self.conda.is_some() || self.software.is_some());
             self.inherited = Some(inherited.map_err(|error| format!("--inherit-env cannot store its key: {error}"))?);
         }
         self.in_place = datasets.iter().filter(|path| path.is_absolute()).cloned().collect();
@@ -161,6 +169,11 @@ impl JobSettings {
             }
         }
         Ok(())
+    }
+
+    /// Passes no variables unless the user has asked for them, because the jobs are not commands.
+    pub(crate) fn expect_other_service(&mut self) {
+        self.inherit_env.get_or_insert(false);
     }
 
     /// Builds the bundle if `--software` or `--conda` was given. `command` is what the jobs run, if it is known, and
@@ -202,7 +215,7 @@ impl JobSettings {
     /// Whether the user has asked for neighbours. The variable is only a default, so unlike the option it gives way to
     /// `--local` and `--inherit-env`.
     pub(crate) fn wants_neighbours(&self) -> bool {
-        let is_local = self.table.job.options.local || self.inherit_env;
+        let is_local = self.table.job.options.local || self.inherit_env == Some(true);
         self.neighbours || !is_local && std::env::var_os("NODE_NEIGHBOURS").is_some_and(|value| value == "1")
     }
 
@@ -224,7 +237,7 @@ impl JobSettings {
         plan.is_interactive = std::io::IsTerminal::is_terminal(&std::io::stderr());
         plan.confirm = confirmation::is_possible().then_some(confirmation::ask);
         let here = self.project.get().map_or_else(|| std::env::current_dir().unwrap_or_default(), Project::directory);
-        plan.survey = Some(TerminalSurvey::new(exported(), here));
+        plan.survey = Some(TerminalSurvey::new(here));
         plan.inherited.clone_from(&self.inherited);
         let has_inputs = has_inputs || self.project.get().is_some();
         plan.misses_edits = self.update && !has_inputs && !again && plan.options.after.is_none();

@@ -188,6 +188,9 @@ pub(crate) fn run(mut args: SubmitArgs) -> CliResult {
     if !args.dry_run {
         args.job.target_dependency_master(&mut args.to)?;
     }
+    if args.target.as_ref().is_some_and(|target| !target.is_shell()) {
+        args.job.expect_other_service();
+    }
     args.job.find_project()?;
     args.job.complete(&mut args.files.input, &args.files.dataset).map_err(CommandError::usage)?;
     args.enter_project()?;

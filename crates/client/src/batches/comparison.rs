@@ -78,6 +78,12 @@ impl JobIdentity {
         JobIdentity { conda, ..JobIdentity::of(submit, options, input, &format!("{files}{versions}")) }
     }
 
+    /// The identity of this job with the variables that have this digest, if it gets any.
+    pub(crate) fn with_variables(self, variables: Option<&str>) -> JobIdentity {
+        let command = variables.map_or(self.command, |variables| digest([format!("{:x} {variables}", self.command)]));
+        JobIdentity { command, ..self }
+    }
+
     /// Encodes the identity as the string that is stored with the job in [`JobOptions::identity`].
     pub(crate) fn to_name(self) -> Option<ServiceName> {
         let conda = self.conda.map(|conda| format!("-{conda:x}")).unwrap_or_default();

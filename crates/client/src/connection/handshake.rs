@@ -48,6 +48,17 @@ impl Connection {
         Ok(())
     }
 
+    /// Whether the peer is another program, which does not understand the greeting. Connects unless that is known.
+    pub(crate) fn is_third_party(&mut self) -> Result<bool, ConnectionError> {
+        if !self.masters.has_identified(&self.address) {
+            if !std::mem::replace(&mut self.always_greets, true) {
+                self.disconnect();
+            }
+            self.connect()?;
+        }
+        Ok(!self.masters.has_identified(&self.address))
+    }
+
     /// Connects to the next reachable master. If there is none, returns false and keeps the current address.
     pub fn connect_to_next(&mut self) -> bool {
         self.open_next().is_ok()

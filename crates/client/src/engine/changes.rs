@@ -2,7 +2,8 @@
 //! user.
 //!
 //! A master knows only a digest of a job's inputs. So the client records the files behind its last run's digests in
-//! `inputs/BATCH` in its state directory. This is only for messages: without it, the changed files are just not named.
+//! `inputs/BATCH` in its state directory. Without it, the changed files are just not named, and jobs from before
+//! variables were passed [count as current](InputChanges::keeps_jobs_without_variables).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -36,9 +37,12 @@ struct RecordedInputs {
     shared: Fingerprints,
     /// Each job's own inputs, by the digest of all its inputs.
     own: BTreeMap<u64, Fingerprints>,
-    /// The variables of `--inherit-env`, each with `$` before its name.
+    /// The inherited variables, each with `$` before its name.
     #[serde(default)]
     variables: Fingerprints,
+    /// The digest of the variables of the first run that passed any, or an empty text after a run that passed none.
+    /// Releases up to 0.7.0 recorded neither.
+    first_digest: Option<String>,
     /// The working directory from which the run was submitted.
     directory: Option<String>,
 }
@@ -88,6 +92,10 @@ impl InputChanges {
         let current = RecordedInputs {
             shared: plan.shared.iter().flat_map(InputFiles::fingerprints).collect(),
             variables: plan.inherited.as_ref().map(fingerprints_of).unwrap_or_default(),
+            first_digest: match &plan.inherited {
+                Some(inherited) => previous.first_digest.clone().or_else(|| Some(inherited.digest.clone())),
+                None => Some(String::new()),
+            },
             // Record the directory only for the command line. A library caller's working directory is meaningless.
             directory: plan.survey.as_ref().and_then(|_| std::env::current_dir().ok()?.to_str().map(str::to_owned)),
             ..RecordedInputs::default()
@@ -99,6 +107,12 @@ impl InputChanges {
             current,
             capacity: MAX_RECORDED,
         }
+    }
+
+    /// Whether a job that ran without the terminal's variables stands for one with these. Such a job of an earlier
+    /// release does until a variable changes, because running it again for no visible reason could repeat an edit.
+    pub(super) fn keeps_jobs_without_variables(&self, inherited: &InheritedEnv) -> bool {
+        self.previous.first_digest.as_ref().is_none_or(|first| *first == inherited.digest)
     }
 
     /// The previous run's directory, if it differs from this run's and still exists.

@@ -10,7 +10,7 @@ use mutirao_wire::project::ProjectSpec;
 use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::{InvalidInput, JobOptions, MAX_JSON_BYTES, Submit, is_shell};
 
-use super::terminal::InheritedEnv;
+use super::terminal::{InheritMode, InheritedEnv};
 use crate::files::bundle::SoftwareBundle;
 use crate::files::datasets::JobDatasets;
 
@@ -19,7 +19,7 @@ use crate::files::datasets::JobDatasets;
 pub struct CommandOptions<'a> {
     /// The variables of `--env`. Those that the command already has are kept; otherwise the last value of a name wins.
     pub env: &'a [(String, String)],
-    /// The variables of `--inherit-env`. They must be the same as `BatchPlan::inherited`.
+    /// The same as `BatchPlan::inherited`. Only those of `--inherit-env` change the command.
     pub inherited: Option<&'a InheritedEnv>,
     /// The setup from `--setup`, which replaces any in `PARAMS`.
     pub setup: Option<&'a SetupSpec>,
@@ -43,7 +43,8 @@ impl CommandOptions<'_> {
         }
         let more_checkpoints = self.checkpoints.get(1..).unwrap_or_default();
         let datasets = self.datasets.filter(|datasets| !datasets.is_empty());
-        let has_software = self.setup.is_some() || self.conda.is_some() || self.inherited.is_some();
+        let inherited = self.inherited.filter(|inherited| inherited.mode == InheritMode::All);
+        let has_software = self.setup.is_some() || self.conda.is_some() || inherited.is_some();
         let has_files = !more_checkpoints.is_empty() || datasets.is_some() || self.project.is_some();
         if self.env.is_empty() && !has_files && !has_software {
             return Ok(());
@@ -52,7 +53,7 @@ impl CommandOptions<'_> {
         if !self.env.is_empty() {
             job.add_env(self.env)?;
         }
-        if let Some(inherited) = self.inherited {
+        if let Some(inherited) = inherited {
             job.add_inherited(inherited)?;
         }
         if let Some(setup) = self.setup {

@@ -60,6 +60,7 @@ mod stream;
 pub mod submitter;
 pub mod terminal;
 mod unsent_files;
+mod variables;
 pub mod written_twice;
 
 use std::{fmt, io};

@@ -11,7 +11,7 @@ use mutirao_os::state_directory;
 use mutirao_wire::{BatchName, Body, ErrorCode, JobOptions, JobRef, JobStatus};
 
 use super::record::SubmissionRecord;
-use super::terminal::{InheritedEnv, TerminalSurvey};
+use super::terminal::{InheritMode, InheritedEnv, TerminalSurvey};
 use super::{EngineEvent, Error, EventHandler};
 use crate::batches::KeepPolicy;
 use crate::connection::Connection;
@@ -81,7 +81,7 @@ pub struct BatchPlan {
     pub unsent_files: super::unsent_files::UnsentFileCheck,
     /// Describes the user's shell environment to the workers. `None` for library callers.
     pub survey: Option<TerminalSurvey>,
-    /// The variables of `--inherit-env`, which the commands must [name](super::command::CommandOptions::inherited).
+    /// The terminal's variables, which commands get. Their [options](super::command::CommandOptions) must have them too.
     pub inherited: Option<InheritedEnv>,
     /// The progress of the interrupted run. It is persisted only after a `resume` method was called.
     pub record: SubmissionRecord,
@@ -144,9 +144,22 @@ impl BatchPlan {
         !self.record.masters.is_empty()
     }
 
-    /// Appends the digest of the inherited variables to `work`, so that different variables make a different run.
+    /// Whether the jobs have `--inherit-env`.
+    pub(super) fn inherits_all(&self) -> bool {
+        self.inherited.as_ref().is_some_and(|inherited| inherited.mode == InheritMode::All)
+    }
+
+    /// Appends the digest of the inherited variables to `work`, so that different variables make a different run. A run
+    /// that was started without any, as up to release 0.7.0, is continued.
     fn with_variables(&self, work: &[u8]) -> Vec<u8> {
-        [work, self.inherited.as_ref().map_or("", |inherited| &inherited.digest).as_bytes()].concat()
+        let has_plain_record =
+            || state_directory().is_ok_and(|base| SubmissionRecord::exists(&base, self.to.address(), work));
+        match &self.inherited {
+            Some(inherited) if self.inherits_all() || !has_plain_record() => {
+                [work, inherited.digest.as_bytes()].concat()
+            }
+            _ => work.to_vec(),
+        }
     }
 
     /// Whether there is a record of an interrupted run with this `work` description.

@@ -14,7 +14,8 @@ use mutirao_wire::{Address, BatchName, JobId, JobOptions, OPEN_PREFIX, ServiceNa
 use uuid::Uuid;
 
 use super::changes::InputChanges;
-use super::terminal::first_program;
+use super::terminal::{Selection, first_program};
+use super::variables::RunVariables;
 use super::{BatchMode, BatchPlan, DefaultBash, EngineEvent, Error};
 use crate::Client;
 use crate::ask::AskError;
@@ -110,8 +111,7 @@ pub struct BatchRun {
     has_noted_platform: bool,
     privacy: PrivacyGuard,
     pub(super) inheritance: Option<Arc<CheckpointInheritance>>,
-    /// The file set that holds the inherited variables, once they are uploaded.
-    pub(super) variables: Option<(ServiceName, Option<FileSetHold>)>,
+    pub(super) variables: RunVariables,
     /// Whether the jobs get an `IDENTITY` digest for later updates, which is so if the plan has a batch.
     stores_identities: bool,
     changes: InputChanges,
@@ -147,7 +147,8 @@ impl BatchPlan {
             let mut draft = draft?;
             run.keep_private(&mut draft.options, draft.files.as_ref())?;
             let spec = draft.spec();
-            run.compare(&mut draft, &spec)?;
+            let selection = run.select_variables(&mut draft, &spec);
+            run.compare(&mut draft, &spec, selection.as_ref())?;
         }
         run.report_changes();
         Ok(run.update.map(|mut update| update.comparison.finish(true)).unwrap_or_default())
@@ -210,7 +211,7 @@ impl BatchRun {
             master,
             update,
             sharing: None,
-            variables: None,
+            variables: RunVariables::default(),
             platforms: None,
             has_noted_platform: false,
             privacy: PrivacyGuard::default(),
@@ -348,11 +349,13 @@ impl BatchRun {
         // This comes first, so that an update also takes back the permission of a waiting job that it keeps.
         self.keep_private(&mut draft.options, draft.files.as_ref())?;
         let spec = draft.spec();
-        if let Some(kept) = self.compare(draft, &spec)? {
+        let selection = self.select_variables(draft, &spec);
+        if let Some(kept) = self.compare(draft, &spec, selection.as_ref())? {
             return Ok(Some(kept));
         }
         draft.complete_setup(&self.plan);
-        self.add_terminal(draft, &spec)?;
+        let variables = selection.map(|selection| self.add_variables(draft, selection)).transpose()?.flatten();
+        self.add_terminal(&mut draft.submit, &spec, variables)?;
         self.add_platform(draft, &spec);
         self.inherit_checkpoint(draft)
     }
@@ -389,33 +392,25 @@ impl BatchRun {
         }
     }
 
-    /// Adds a snapshot of the user's terminal environment to a command, and a reference to its inherited variables.
+    /// Adds a snapshot of the user's terminal to a command. `variables` refers to those that it inherits.
     fn add_terminal(
         &mut self,
-        JobDraft { submit, options, .. }: &mut JobDraft,
+        submit: &mut Submit,
         spec: &CommandSpec,
+        variables: Option<String>,
     ) -> Result<(), Error> {
-        if let Some(inherited) = &self.plan.inherited {
-            if self.variables.is_none() {
-                let set = inherited.upload(&mut self.master)?;
-                // Stop the master from deleting the variables' file set. That would happen if the first jobs expired
-                // before the last one is submitted.
-                let hold = (self.plan.total != Some(1)).then(|| FileSetHold::take(&self.master, set.as_str()));
-                self.variables = Some((set, hold.transpose()?));
-            }
-            options.variables = self.variables.as_ref().map(|(set, _)| set.clone());
-            // Only a job with files gets the transfer token that its worker needs to fetch the variables.
-            options.files.get_or_insert_with(long_output_set);
-        }
         let (Some(survey), true) = (&mut self.plan.survey, is_shell(&submit.service, &submit.method)) else {
             return Ok(());
         };
-        let terminal = TerminalSnapshot { withholds_input: self.plan.withholds_input, ..survey.describe(spec) };
+        let has_variables = variables.is_some();
+        let terminal =
+            TerminalSnapshot { variables, withholds_input: self.plan.withholds_input, ..survey.describe(spec) };
         for line in survey.sbatch_warning(spec, self.plan.total == Some(1)).iter().flat_map(|text| text.lines()) {
             (self.plan.show)(EngineEvent::Explanation(&printable(&line.replace(char::is_control, " "))));
         }
         let essential = TerminalSnapshot {
-            required: terminal.required.clone(),
+            variables: terminal.variables.clone(),
+            only_named_paths: terminal.only_named_paths,
             umask: terminal.umask,
             directory: terminal.directory,
             refuses_copy: terminal.refuses_copy,
@@ -427,12 +422,21 @@ impl BatchRun {
         };
         if let Some(params) = add(terminal).filter(has_space_for_files).or_else(|| add(essential)) {
             submit.params = params;
+        } else if has_variables {
+            let advice =
+                "the command leaves no room for its environment variables; shorten it, or add --inherit-env=false";
+            return Err(Error::Files(std::io::Error::other(advice)));
         }
         Ok(())
     }
 
     /// Computes the next job's identity. Returns the existing job to keep in its place, if any.
-    pub(super) fn compare(&mut self, draft: &mut JobDraft, spec: &CommandSpec) -> Result<Option<JobId>, Error> {
+    fn compare(
+        &mut self,
+        draft: &mut JobDraft,
+        spec: &CommandSpec,
+        selection: Option<&Selection>,
+    ) -> Result<Option<JobId>, Error> {
         if let Some(job) = draft.done_by.take() {
             self.update.iter_mut().for_each(|update| update.comparison.keep(&job, draft.options.position()));
             return Ok(Some(job));
@@ -451,28 +455,37 @@ impl BatchRun {
             update.comparison.rescheduling.wanted = Some((submit.clone(), options.clone()));
         }
         let content = format!("{}{content}", self.plan.content);
-        let identify =
+        // The digest of `--inherit-env` is among the parameters.
+        let variables = if self.plan.inherits_all() { None } else { selection.map(|it| it.digest.as_str()) };
+        let without_variables =
             |submit: &_, spec: &_| JobIdentity::for_command(spec, submit, options, input.as_deref(), &content);
+        let identify = |submit: &_, spec: &_| without_variables(submit, spec).with_variables(variables);
         let own = identify(submit, spec);
-        let mut in_sh = None;
-        let bash = self.plan.default_bash;
+        let mut as_stored = None;
         if let Some(update) = &self.update
-            && (bash != DefaultBash::default() || self.plan.has_default_dir)
             && !update.comparison.has_work(own)
         {
-            let mut params = bash.params_in_sh(&submit.params);
-            if self.plan.has_default_dir {
-                let mut spec = CommandSpec::parse(&params);
-                spec.dir = spec.conda.is_some().then(|| ".".to_owned());
-                params = spec.to_params();
-            }
-            let earlier = Submit { params, ..submit.clone() };
-            let earlier_spec = CommandSpec::parse(&earlier.params);
-            let identity = JobIdentity::for_command(&earlier_spec, &earlier, options, input.as_deref(), &content);
-            if update.comparison.has_work(identity) {
+            let may_lack_variables = !is_update
+                || self.plan.inherited.as_ref().is_some_and(|it| self.changes.keeps_jobs_without_variables(it));
+            let find = |plain: JobIdentity| {
+                let mut versions =
+                    [plain.with_variables(variables)].into_iter().chain(may_lack_variables.then_some(plain));
+                versions.find(|identity| update.comparison.has_work(*identity))
+            };
+            let bash = self.plan.default_bash;
+            let find_in_sh = || {
+                let earlier = Submit { params: bash.params_in_sh(&submit.params), ..submit.clone() };
+                let earlier_spec = CommandSpec::parse(&earlier.params);
+                find(JobIdentity::for_command(&earlier_spec, &earlier, options, input.as_deref(), &content))
+            };
+            as_stored = find(without_variables(submit, spec));
+            if as_stored.is_none()
+                && bash != DefaultBash::default()
+                && let Some(identity) = find_in_sh()
+            {
                 let is_private = spec.dir.is_none() && (shared.is_some() || files.is_some() || options.after.is_some());
                 if bash.changes_nothing(spec) {
-                    in_sh = Some(identity);
+                    as_stored = Some(identity);
                 } else if bash.command && !is_private {
                     return Err(Error::RanInSh);
                 }
@@ -480,7 +493,7 @@ impl BatchRun {
         }
         let mut versions = self.update.iter().flat_map(|update| update.comparison.with_other_command(own));
         let as_earlier = |job| self.output_matcher.identity(&mut self.master, job, (submit, spec), &identify);
-        let identity = in_sh.or_else(|| versions.find_map(as_earlier)).unwrap_or(own);
+        let identity = as_stored.or_else(|| versions.find_map(as_earlier)).unwrap_or(own);
         options.identity = own.to_name();
         self.changes.add(identity, files.as_ref(), self.update.as_mut().map(|update| &mut update.comparison));
         Ok(self.update.as_mut().and_then(|update| update.comparison.match_job(identity, options.position())))

@@ -39,6 +39,17 @@ impl BatchPlan {
         if let Some(inputs) = draft.files.take() {
             inputs.send(&mut run.master, &mut draft.options)?;
         }
+        if !run.variables.sets.is_empty() {
+            run.master.connect().map_err(AskError::from)?;
+            run.variables.sets.store_on(&run.master)?;
+            if draft.submit.follow {
+                run.master.refresh_masters();
+                for other in run.master.masters().others(run.master.address()) {
+                    // The job is not redirected to a master that is unavailable.
+                    let _: std::io::Result<()> = run.variables.sets.store_on(&run.master.short_timeout_to(&other));
+                }
+            }
+        }
         draft.keep_output();
         run.close(usize::from(kept.is_none()))?;
         Ok(run.master)

@@ -110,7 +110,7 @@ impl BatchRun {
             // The inputs and variables no longer need protecting from deletion, because the accepted jobs now refer to
             // them.
             self.sharing = None;
-            self.variables = None;
+            self.variables = Default::default();
             source.await_results(&mut submitter.record);
             let collected = collecting.join().expect("collecting does not panic");
             let has_dependencies = self.plan.options.after.is_some() || self.plan.batches.len() > 1;
@@ -151,7 +151,7 @@ impl BatchRun {
             SUBMIT_TIMEOUT,
         );
         submitter.is_pinned = self.sharing.is_some()
-            || self.plan.inherited.is_some()
+            || self.plan.inherits_all()
             || self.plan.options.after.is_some()
             || self.plan.is_update();
         submitter
@@ -175,6 +175,9 @@ impl BatchRun {
                 if source.wait() { continue } else { break }
             }
             progress(submitter.progress());
+            if !self.plan.is_submitted {
+                self.variables.prepare_master(&submitter.exchange.client, submitter.exchange.is_unavailable)?;
+            }
             let verdicts = submitter.poll()?;
             progress(submitter.progress());
             source.on_verdicts(&verdicts, &submitter.exchange.client);

@@ -37,6 +37,7 @@ pub mod provenance;
 pub mod reproduce;
 pub mod saved;
 mod sinks;
+pub(crate) mod texts;
 pub mod upload;
 mod uploader;
 

@@ -14,7 +14,6 @@ use mutirao_wire::command::may_want_origin;
 use mutirao_wire::files::{PREPARING, is_fetching};
 use mutirao_wire::setup::{NeighbourOrigin, has_answer, with_origin};
 use mutirao_wire::slots::{RAN_SANDBOXED, denial_in, is_confined, rerun_reason_in};
-use mutirao_wire::terminal::with_lab_variables;
 use mutirao_wire::time::Time;
 use mutirao_wire::traffic::TransferProgress;
 use mutirao_wire::{Attempt, AttemptProgress, Body, Json, ServerId, StatusAck, WorkerStatus, is_shell, quote};
@@ -106,12 +105,6 @@ impl JobHandler<'_> {
         mut outcome: Outcome,
         now: Time,
     ) -> FinishResult {
-        if neighbour.is_some()
-            && let Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. } = &mut outcome
-            && let Some(marked) = with_lab_variables(result, |name| self.lab_has_variable(name))
-        {
-            *result = marked;
-        }
         if let Outcome::Ok(result) = &outcome
             && let Some(why) = rerun_reason_in(result)
             && let Some(finish) = self.rerun_locally(attempt, worker, &why, now)
@@ -154,12 +147,6 @@ impl JobHandler<'_> {
         let site = self.failure_site(worker);
         let others = self.alternatives_for(attempt);
         self.scheduler.on_attempt_failed(self.queue, attempt, &site, outcome, &others, now)
-    }
-
-    /// Whether one of this master's own workers gives its commands the variable whose name has this checksum.
-    fn lab_has_variable(&self, name: u32) -> bool {
-        let own = self.farm.workers().filter(|worker| !worker.is_borrowed());
-        own.filter_map(|worker| worker.resources()).any(|resources| resources.variables.contains(&name))
     }
 
     fn rerun_locally(&mut self, attempt: &Attempt, worker: &ServerId, why: &str, now: Time) -> Option<FinishResult> {

@@ -75,6 +75,6 @@ impl Farm {
     /// A worker's resources as the list of workers shows them.
     pub fn listed_resources(&self, worker: &ServerId) -> Option<WorkerResources> {
         let worker = self.get(worker)?;
-        Some(WorkerResources { gpus: worker.gpus_with_jobs(), ..worker.resources()?.without_variables() })
+        Some(WorkerResources { gpus: worker.gpus_with_jobs(), ..worker.resources()?.clone() })
     }
 }

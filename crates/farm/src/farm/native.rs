@@ -135,7 +135,6 @@ impl Farm {
             self.changed |= std::mem::replace(&mut old.lend_slots, new.lend_slots) != new.lend_slots;
             self.changed |= old.trusted_circles != new.trusted_circles;
             old.trusted_circles.clone_from(&new.trusted_circles);
-            old.variables.clone_from(&new.variables);
             self.changed |= super::gpus::update_gpus(old, new);
             old.is_temporary = new.is_temporary;
             old.low_disk = new.low_disk;

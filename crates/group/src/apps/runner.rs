@@ -147,7 +147,7 @@ impl InstanceRunner {
                 follows: session.follows.clone(),
                 machine: Some(session.machine),
                 slots,
-                stock: resources.map(|it| it.without_variables()),
+                stock: resources.cloned(),
                 worker: identity.server_id.clone(),
                 name: identity.name.clone(),
                 drained: false,

@@ -69,6 +69,8 @@ pub struct KnownPeerInfo {
 #[derive(Clone, Copy, Debug)]
 pub struct FileRoute<'a> {
     pub partner: &'a ServerId,
+    /// Whether the partner belongs to another lab.
+    pub is_neighbour: bool,
     /// The slot lending link to the partner.
     pub link: LinkId,
     /// The address of the partner, if this master has opened the link.
@@ -237,6 +239,7 @@ impl SlotLinks {
     pub(super) fn file_route<'a>(&'a self, link: LinkId, partner: &'a SlotPartner, running: usize) -> FileRoute<'a> {
         FileRoute {
             partner: &partner.id,
+            is_neighbour: partner.grant.is_some(),
             link,
             outbound_address: self.outbound_address(link),
             token: partner.transfer_token.as_deref(),

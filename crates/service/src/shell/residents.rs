@@ -200,7 +200,8 @@ fn process_key(
     context: &Context,
 ) -> String {
     let setups = (setup, super::conda::installed(context).map(|installed| installed.number));
-    let variables = (&spec.env, &spec.locale, &spec.default_locale, &spec.inherited, spec.umask());
+    let variables =
+        (&spec.env, &spec.locale, &spec.default_locale, &spec.inherited, spec.variables_key(), spec.umask());
     let files = (resident.has_outputs, checkpoint_of(context).is_some(), &spec.project, has_view);
     format!("{:?}", (setups, &resident.key, files, variables, &context.0.grant))
 }

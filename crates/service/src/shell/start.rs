@@ -34,6 +34,8 @@ pub(super) struct PreparedCommand {
     pub(super) scratch: Vec<tempfile::TempDir>,
     /// The stubs on the command's `PATH`, if the worker's programs differ from those of the submitter's terminal.
     pub(super) stubs: Option<ProgramStubs>,
+    /// Those of `FILES`, `INPUT` and `OUTPUT` that are the worker's to set.
+    pub(super) path_variables: Vec<&'static str>,
     /// Shows the job's directory at the path of its project.
     pub(super) view: Option<View>,
     /// The GPU units that are hidden from the command. `None` if something else decides which it sees.
@@ -55,6 +57,7 @@ impl PreparedCommand {
             violations: Vec::new(),
             scratch: Vec::new(),
             stubs: None,
+            path_variables: Vec::new(),
             view: None,
             hidden_cards: None,
             umask: None,
@@ -124,8 +127,16 @@ impl ShellService {
         let sandbox = sandbox_dirs.as_mut().map(|sandbox_dirs| &mut sandbox_dirs.spec);
         let stubs = match &inherited {
             Some(variables) if !spec.env.contains_key("PATH") => {
-                ProgramStubs::install(variables, &mut command, sandbox, spec.resident.is_some())
-                    .map_err(|error| Failure::broken(format!("cannot check the programs on the job's PATH: {error}")))?
+                let stubs = ProgramStubs::install(variables, &mut command, sandbox, spec.resident.is_some()).map_err(
+                    |error| Failure::broken(format!("cannot check the programs on the job's PATH: {error}")),
+                )?;
+                if spec.inherited.is_none() {
+                    terminal::append_own_path(
+                        &mut command,
+                        sandbox_dirs.as_ref().map(|sandbox_dirs| &sandbox_dirs.spec),
+                    );
+                }
+                stubs
             }
             _ => None,
         };
@@ -152,6 +163,10 @@ impl ShellService {
         let mut prepared =
             PreparedCommand { stubs, umask: spec.umask(), ..PreparedCommand::new(command, sandbox_dirs) };
         prepared.lacks_input = spec.terminal.as_ref().is_some_and(|terminal| terminal.withholds_input);
+        prepared.path_variables = terminal::own_path_variables(spec, inherited.as_ref());
+        if spec.terminal.as_ref().is_some_and(|terminal| terminal.only_named_paths) {
+            prepared.remove_path_variables(spec.command.iter().chain(&spec.line));
+        }
         let has_gpu = context.0.grant.as_ref().is_some_and(|grant| grant.needs.gpu_count() > 0);
         if !has_gpu && prepared.sandbox_dirs.is_none() && !spec.env.contains_key(crate::resources::DEVICES) {
             let held = prepared.hidden_cards.insert(unrequested::held_cards());

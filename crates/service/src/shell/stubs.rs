@@ -1,4 +1,4 @@
-//! Detects when a command with `--inherit-env` starts a different program from the one that the submitter's terminal
+//! Detects when a command with the terminal's `PATH` starts a different program from the one that the submitter's terminal
 //! would.
 //!
 //! The client lists the programs that its `PATH` has outside the system's directories. Each one that differs on this
@@ -11,6 +11,7 @@
 //! | the same file, or an equal one | is not created |
 //! | another version at the terminal's path | runs it, and the user gets a warning |
 //! | a program from another directory, or none | fails, and so does the job |
+//! | another Python than the user's own, outside any environment | is its Python of that version, without packages |
 //!
 //! Refusing every worker whose `PATH` differs would instead leave most of them idle.
 
@@ -25,7 +26,9 @@ use mutirao_os::fingerprints::{directory_id, find_program, is_system_directory, 
 use mutirao_process::sandbox::{SandboxPolicy, SandboxSpec};
 use mutirao_wire::quote;
 use mutirao_wire::shell::quoted;
-use mutirao_wire::terminal::{InheritedVariables, MAX_NAMES, PROGRAMS_PREFIX, ProgramDirectory};
+use mutirao_wire::terminal::{
+    ENVIRONMENTS, InheritedVariables, MAX_NAMES, OWN_PYTHON, PROGRAMS_PREFIX, ProgramDirectory,
+};
 use tempfile::TempDir;
 
 /// The maximum number of bytes read from the file in which stubs record that they were started.
@@ -40,6 +43,8 @@ enum Mismatch {
     Missing(PathBuf),
     /// The worker's program at this path is not the one that the terminal runs, but may be what the user expects.
     OtherVersion(PathBuf),
+    /// The worker's Python at this path has the same minor version as the terminal's.
+    StandIn(PathBuf),
 }
 
 /// The stubs of one command. Dropping it deletes them.
@@ -70,7 +75,9 @@ impl ProgramStubs {
         is_resident: bool,
     ) -> io::Result<Option<ProgramStubs>> {
         let lists = variables.0.iter().filter(|(name, _)| name.starts_with(PROGRAMS_PREFIX));
-        let lists = Vec::from_iter(lists.filter_map(|(_, json)| serde_json::from_slice(json.as_encoded_bytes()).ok()));
+        let lists = Vec::<ProgramDirectory>::from_iter(
+            lists.filter_map(|(_, json)| serde_json::from_slice(json.as_encoded_bytes()).ok()),
+        );
         let Some(search_path) = variables.0.get("PATH") else { return Ok(None) };
         if lists.is_empty() || cfg!(windows) {
             return Ok(None);
@@ -82,7 +89,21 @@ impl ProgramStubs {
             policy.as_ref().is_none_or(|policy| dir.canonicalize().is_ok_and(|real| policy.allows_read(&real)))
         };
         let visible = env::join_paths(env::split_paths(search_path).filter(is_visible)).map_err(io::Error::other)?;
-        let mismatches = mismatches(&lists, &visible);
+        let mut mismatches = mismatches(&lists, &visible);
+        // The Python of an environment may be the very file that the worker has, but it finds other packages.
+        let environments = ENVIRONMENTS.iter().filter_map(|(name, _)| variables.0.get(*name)).map(PathBuf::from);
+        for environment in environments.filter(|dir| !is_visible(dir) || !super::terminal::is_usable(dir)) {
+            for list in lists.iter().filter(|list| Path::new(&list.path).starts_with(&environment)) {
+                let names = list.programs.keys().filter(|name| is_file_name(name));
+                mismatches.extend(names.map(|name| (name.clone(), Mismatch::Missing(PathBuf::from(&list.path)))));
+            }
+        }
+        if let Some(version) = variables.0.get(OWN_PYTHON).and_then(|version| version.to_str())
+            && !mismatches.is_empty()
+        {
+            let own_path = sandbox.as_ref().map_or_else(|| env::var_os("PATH"), |sandbox| sandbox.search_path());
+            add_stand_in(&mut mismatches, version, &own_path.unwrap_or_default());
+        }
         if mismatches.is_empty() {
             return Ok(None);
         }
@@ -112,11 +133,32 @@ impl ProgramStubs {
                         Some(format!("the worker does not have your terminal's program {path}; {ADVICE}"));
                 }
                 Some(Mismatch::OtherVersion(_)) => started.other_versions.push(name.to_owned()),
-                None => {}
+                Some(Mismatch::StandIn(_)) | None => {}
             }
         }
         started.other_versions.truncate(MAX_NAMES);
         started
+    }
+}
+
+fn is_file_name(name: &str) -> bool {
+    Path::new(name).file_name() == Some(name.as_ref())
+}
+
+/// Lets the worker's Python of this minor version take the place of the terminal's, if that is missing.
+fn add_stand_in(mismatches: &mut BTreeMap<String, Mismatch>, version: &str, own_path: &OsStr) {
+    let exact = format!("python{version}");
+    if !is_file_name(&exact) {
+        return;
+    }
+    // A shim may lead to any version, or to none.
+    let dirs = env::split_paths(own_path).filter(|dir| !dir.ends_with("shims"));
+    let found = env::join_paths(dirs).ok().and_then(|path| find_program(&exact, &path));
+    let Some(python) = found.and_then(|python| python.canonicalize().ok()) else { return };
+    for name in ["python", "python3", exact.as_str()] {
+        if let Some(mismatch @ Mismatch::Missing(_)) = mismatches.get_mut(name) {
+            *mismatch = Mismatch::StandIn(python.clone());
+        }
     }
 }
 
@@ -131,9 +173,7 @@ fn mismatches(lists: &[ProgramDirectory], search_path: &OsStr) -> BTreeMap<Strin
     for list in lists.iter().filter(|list| !dirs.contains(&PathBuf::from(&list.path)) || !is_shared(list.path.as_ref()))
     {
         let dir = Path::new(&list.path);
-        for (name, version) in
-            list.programs.iter().filter(|(name, _)| Path::new(name).file_name() == Some(name.as_ref()))
-        {
+        for (name, version) in list.programs.iter().filter(|(name, _)| is_file_name(name)) {
             match find_program(name, search_path) {
                 Some(own) if program_version(&own) == Some(*version) => {}
                 Some(own) if own.parent() == Some(dir) => _ = found.insert(name.clone(), Mismatch::OtherVersion(own)),
@@ -184,6 +224,7 @@ export MUTIRAO_STUB="$0""#,
     for (name, mismatch) in mismatches {
         let created = match mismatch {
             Mismatch::Missing(_) => fs::hard_link(&failing_stub, bin.join(name)),
+            Mismatch::StandIn(python) => link_as_venv(python, dir, name),
             Mismatch::OtherVersion(own) => {
                 write_script(&bin.join(name), &format!("{warning}\n{break_loop}\nexec {} \"$@\"", word(own)))
             }
@@ -192,6 +233,16 @@ export MUTIRAO_STUB="$0""#,
         created.or_else(|error| if error.kind() == io::ErrorKind::AlreadyExists { Ok(()) } else { Err(error) })?;
     }
     Ok(bin)
+}
+
+/// Makes `dir/bin/name` start `python` in an empty virtual environment, which hides the worker's packages.
+fn link_as_venv(python: &Path, dir: &Path, name: &str) -> io::Result<()> {
+    let home = python.parent().unwrap_or(python).display();
+    fs::write(dir.join("pyvenv.cfg"), format!("home = {home}\ninclude-system-site-packages = false\n"))?;
+    #[cfg(unix)]
+    return std::os::unix::fs::symlink(python, dir.join("bin").join(name));
+    #[cfg(not(unix))]
+    fs::hard_link(python, dir.join("bin").join(name))
 }
 
 /// Creates an executable file. It fails if the path exists.

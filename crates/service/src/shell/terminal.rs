@@ -1,27 +1,34 @@
-//! Applies the variables of `--inherit-env` to a command, and compares its environment with the submitter's terminal.
+//! Gives a command the variables of the submitter's terminal, and compares its directory with the submitter's.
 //!
 //! A failure means that the command has not started. No message or result contains the value of a variable, and a
 //! sandboxed job learns nothing that its command could not find out.
 
+use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 use std::{env, io};
 
-use mutirao_conventions::variables::{is_inherited, setting_checksum};
-use mutirao_os::fingerprints::{boot_id, directory_id, directory_of_program, file_version};
+use mutirao_conventions::variables::{ACTIVE_ENV_VARIABLES, is_inherited, is_listed};
+use mutirao_os::fingerprints::{directory_id, directory_of_program, file_version};
+use mutirao_process::sandbox::{SandboxPolicy, SandboxSpec};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
+use mutirao_wire::project::ROOT_VARIABLE;
+use mutirao_wire::shell::is_name_char;
 use mutirao_wire::terminal::{
-    ENVIRONMENTS, InheritedVariables, MAX_NAMES, MAX_UNEXPORTED, PROGRAMS_PREFIX, TerminalSnapshot, checksum,
+    ENVIRONMENTS, InheritedVariables, MAX_NAMES, PROGRAMS_PREFIX, ProgramDirectory, TerminalSnapshot,
 };
 
 use super::PreparedCommand;
-use crate::{Context, Failure, locale, set_unless_given};
+use crate::{Context, Failure, locale};
 
 /// Variables that select software. A job does not inherit them from the worker if the submitter's terminal lacks them.
 const INTERPRETER_VARIABLES: &str =
     "VIRTUAL_ENV CONDA_PREFIX PYTHONPATH PYTHONHOME R_LIBS R_LIBS_USER PERL5LIB CLASSPATH";
+
+/// The variables with the paths of a job's files.
+const PATH_VARIABLES: [&str; 3] = ["FILES", "INPUT", "OUTPUT"];
 
 /// Longer names are not reported, so that the result has room for the output.
 const MAX_NAME_BYTES: usize = 200;
@@ -31,38 +38,92 @@ fn environment_failure(context: &Context, detail: String) -> Failure {
     Failure::refused(detail)
 }
 
-/// Fetches the job's `--inherit-env` variables, if any, and sets them on the command, except for the locale variables.
+/// Fetches the job's inherited variables, if any, and sets them on the command, except for the locale variables.
 /// Values given with `--env` take precedence.
 pub(super) fn inherit(
     command: &mut Command,
     spec: &CommandSpec,
     context: &Context,
 ) -> Result<Option<InheritedVariables>, Failure> {
-    if spec.inherited.is_none() {
+    if spec.inherited.is_none() && spec.variables_key().is_none() {
         return Ok(None);
     }
     let request = context.0.workspace.as_ref().and_then(|workspace| workspace.variables.get());
     let variables =
         request.map_or_else(|| Err(io::Error::other("the job was submitted without files")), |fetch| (*fetch.0)());
-    let variables =
-        variables.map_err(|error| Failure::broken(format!("cannot fetch the variables of --inherit-env: {error}")))?;
-    for (name, kind) in ENVIRONMENTS {
-        if variables.0.get(name).is_some_and(|dir| !is_usable(dir.as_ref())) {
-            let advice = format!("send it with --software \"${name}\", or deactivate it");
-            return Err(environment_failure(context, format!("the worker does not have your active {kind}; {advice}")));
-        }
+    let mut variables =
+        variables.map_err(|error| Failure::broken(format!("cannot fetch the job's environment variables: {error}")))?;
+    use_sent_programs(&mut variables, command, spec, context);
+    let lacked =
+        ENVIRONMENTS.iter().find(|(name, _)| variables.0.get(*name).is_some_and(|dir| !is_usable(dir.as_ref())));
+    // Without `--inherit-env`, only a job that starts a program of that environment fails.
+    if let Some((name, kind)) = lacked
+        && spec.inherited.is_some()
+    {
+        let advice = format!("send it with --software \"${name}\", or deactivate it");
+        return Err(environment_failure(context, format!("the worker does not have your active {kind}; {advice}")));
     }
     for name in INTERPRETER_VARIABLES.split(' ') {
         if !variables.0.contains_key(name) && !spec.env.contains_key(name) && !locale::is_set_by_owner(name) {
             command.env_remove(name);
         }
     }
+    let given = HashSet::<OsString>::from_iter(command.get_envs().map(|(name, _)| name.to_owned()));
     for (name, value) in &variables.0 {
-        if !locale::is_locale_variable(name) && !name.starts_with(PROGRAMS_PREFIX) {
-            set_unless_given(command, name, value);
+        let is_unusable = lacked.is_some() && is_listed(ACTIVE_ENV_VARIABLES, name);
+        let replaces_ours = PATH_VARIABLES.contains(&name.as_str()) && !spec.env.contains_key(name);
+        let is_free = replaces_ours || !given.contains(OsStr::new(name));
+        if is_free && !is_unusable && !locale::is_locale_variable(name) && !name.starts_with("MUTIRAO_") {
+            command.env(name, value);
         }
     }
     Ok(Some(variables))
+}
+
+/// Points the directories of the `PATH` that were sent with the project at the job's copy, whose programs need no check.
+fn use_sent_programs(variables: &mut InheritedVariables, command: &Command, spec: &CommandSpec, context: &Context) {
+    let seen_root = command.get_envs().find(|(name, _)| *name == ROOT_VARIABLE).and_then(|(_, root)| root);
+    let (Some(project), Some(files), Some(seen_root)) = (&spec.project, context.files(), seen_root) else { return };
+    let copy_of = |dir: &Path| {
+        let within = dir.strip_prefix(&project.root).ok()?;
+        let is_inside = within.components().all(|part| matches!(part, Component::Normal(_)));
+        (is_inside && files.dir.join(within).is_dir()).then(|| Path::new(seen_root).join(within))
+    };
+    variables.0.retain(|name, value| {
+        let list = || serde_json::from_slice::<ProgramDirectory>(value.as_encoded_bytes());
+        !name.starts_with(PROGRAMS_PREFIX) || !list().is_ok_and(|list| copy_of(Path::new(&list.path)).is_some())
+    });
+    if let Some(path) = variables.0.get_mut("PATH")
+        && let Ok(moved) = env::join_paths(env::split_paths(path).map(|dir| copy_of(&dir).unwrap_or(dir)))
+    {
+        *path = moved;
+    }
+}
+
+/// Adds the worker's directories after those of the terminal's `PATH`, so that programs that only it has are found.
+/// Removes those that the sandbox denies.
+pub(super) fn append_own_path(command: &mut Command, sandbox: Option<&SandboxSpec>) {
+    let Some((_, Some(path))) = command.get_envs().find(|(name, _)| *name == "PATH") else { return };
+    let mut dirs = Vec::from_iter(env::split_paths(path));
+    if let Some(sandbox) = sandbox {
+        let policy = SandboxPolicy { shared: sandbox.shared.clone(), ..SandboxPolicy::default() };
+        let is_allowed =
+            |dir: PathBuf| policy.allows_read(&dir) || sandbox.writable.iter().any(|own| dir.starts_with(own));
+        dirs.retain(|dir| dir.is_relative() || policy.allows_read(dir) || dir.canonicalize().is_ok_and(is_allowed));
+    }
+    let own = sandbox.map_or_else(|| env::var_os("PATH"), |sandbox| sandbox.variable("PATH")).unwrap_or_default();
+    for dir in env::split_paths(&own).filter(|dir| dir.is_absolute()) {
+        if !dirs.contains(&dir) {
+            dirs.push(dir);
+        }
+    }
+    command.envs(env::join_paths(dirs).ok().map(|path| ("PATH", path)));
+}
+
+/// Those of `FILES`, `INPUT` and `OUTPUT` that are not the user's own variables.
+pub(super) fn own_path_variables(spec: &CommandSpec, inherited: Option<&InheritedVariables>) -> Vec<&'static str> {
+    let is_users = |name: &str| spec.env.contains_key(name) || inherited.is_some_and(|it| it.0.contains_key(name));
+    PATH_VARIABLES.into_iter().filter(|name| !is_users(name)).collect()
 }
 
 /// Whether an environment is readable and its Python is not a broken or inaccessible symlink. A shell would skip such a
@@ -86,8 +147,17 @@ impl PreparedCommand {
         }
     }
 
-    /// Records how the command's environment differs from the submitter's terminal. Fails if the command would expand a
-    /// missing variable.
+    /// Removes the variables with the paths of the job's files, except those that are words in `texts`.
+    pub(super) fn remove_path_variables<'a>(&mut self, texts: impl Iterator<Item = &'a String> + Clone) {
+        for name in &self.path_variables {
+            if !texts.clone().any(|text| text.split(|letter| !is_name_char(letter)).any(|word| word == *name)) {
+                self.command.env_remove(name);
+            }
+        }
+    }
+
+    /// Records how the command's directory differs from the submitter's. Fails if the worker lacks a variable or a
+    /// program that the job requires.
     pub(super) fn compare_with(&mut self, terminal: &TerminalSnapshot, context: &Context) -> Result<(), Failure> {
         let is_missing = |name: &&String| self.variable(name).is_none();
         let missing = reportable_names(terminal.required.iter().filter(is_missing));
@@ -109,19 +179,6 @@ impl PreparedCommand {
                 context,
                 format!("the worker does not have the program {}", mutirao_wire::quote(name, 64)),
             ));
-        }
-        let is_guest = context.0.workspace.as_ref().is_some_and(|workspace| workspace.is_guest)
-            || self.sandbox().is_some_and(|sandbox| sandbox.is_guest);
-        let unset = terminal.unexported.iter().filter(is_missing).filter(|name| name.len() <= MAX_NAME_BYTES);
-        let unset = if is_guest { unset.take(MAX_UNEXPORTED).cloned().collect() } else { Vec::new() };
-        self.differences.optional = reportable_names(terminal.optional.iter().filter(is_missing));
-        self.differences.unset_variables = unset;
-        let differs = |name: &&String| setting_checksum(name, &|name| self.variable(name)) != terminal.settings[*name];
-        self.differences.settings = reportable_names(terminal.settings.keys().filter(differs));
-        if terminal.boot == Some(boot_id()) && self.sandbox().is_none() {
-            let differs =
-                |name: &&String| directory_of_program(name, &path).map(checksum) != Some(terminal.programs[*name]);
-            self.differences.programs = reportable_names(terminal.programs.keys().filter(differs));
         }
         self.compare_directory(terminal);
         if terminal.refuses_copy && self.differences.is_copy {

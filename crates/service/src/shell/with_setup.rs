@@ -205,9 +205,7 @@ impl ShellService {
         let mut prepared =
             self.prepare_command(command, method, spec, context).map_err(|failure| setup_failure(failure.detail))?;
         // These variables are specific to one job, so the setup does not get them.
-        for name in ["FILES", "INPUT", "OUTPUT"].into_iter().filter(|name| !spec.env.contains_key(*name)) {
-            prepared.command.env_remove(name);
-        }
+        prepared.remove_path_variables(std::iter::empty());
         if explicit_dir.is_none() {
             prepared.set_dir(&start_dir);
         }
@@ -260,7 +258,8 @@ impl ShellService {
         let dir = crate::real_dir(&lease.dir()).map_err(unusable_dir).inspect_err(blame_setup)?;
         let command = self.with_python(command, spec.python.as_deref(), method).inspect_err(blame_setup)?;
         let mut prepared = self.prepare_command(command, method, spec, context)?;
-        prepared.command.env(SETUP_DIR, &dir).env_remove("FILES").env_remove("INPUT").env_remove("OUTPUT");
+        prepared.command.env(SETUP_DIR, &dir);
+        prepared.remove_path_variables(std::iter::empty());
         prepared.set_dir(&dir);
         if let Some(sandbox_dirs) = &mut prepared.sandbox_dirs {
             if !spec.resident.as_ref().is_some_and(|resident| resident.has_outputs) {

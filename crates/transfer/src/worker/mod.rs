@@ -214,9 +214,17 @@ impl Transfers<'_> {
             run: id,
             ..self.run_files(&instructions, (is_command, &spec), (master, link), stop)
         });
-        if spec.inherited.is_some() {
+        if spec.inherited.is_some() || spec.variables_key().is_some() {
+            // A guest gets fewer variables, and must never find those of another lab's job.
+            let key = spec.variables_key().map(|key| format!("{} {scope:?} {key}", run_files.master));
             let run_files = Arc::clone(&run_files);
-            workspace.set_variables_source(move || Ok(run_files.with_peer(|peer| peer.variables())?.variables));
+            workspace.set_variables_source(move || {
+                let fetch = || run_files.with_peer(|peer| peer.variables()).map(|answer| answer.variables);
+                match &key {
+                    Some(key) => run_files.shared.fetched_variables.get_or_fetch(key, fetch),
+                    None => fetch(),
+                }
+            });
         }
         let expected = if has_directory { outputs::expected_outputs(&spec) } else { Vec::new() };
         let asks_later = prepared.is_none() && is_command && run_files.confirm_after_setup(&spec, &workspace);

@@ -177,9 +177,6 @@ declare! {
         pub low_disk: Option<u64> = "LOW_DISK",
         /// `TAG`: a display label, 1 to 64 bytes.
         pub tag: Option<String> = "TAG" as NodeName,
-        /// `VARIABLES`: checksums of the names of the environment variables that the worker passes on to commands. They
-        /// are meant only for its master.
-        pub variables: Vec<u32> = "VARIABLES" as Sparse,
         /// `GPUS`: the worker's GPUs, by unit. The worker then supports `GPU_MEMORY`, and its master chooses the GPUs.
         pub gpus: Vec<Gpu> = "GPUS" as Sparse,
         /// `GPUS_DETECTED`: the worker's owner has not declared its GPUs, so neighbours get none of them.
@@ -510,11 +507,10 @@ impl WorkerResources {
         self.trusted_circles.iter().any(|trusted| trusted == circle)
     }
 
-    /// Removes what can wait until the master is known to be native: the variables, the GPUs, the features of `shell`,
+    /// Removes what can wait until the master is known to be native: the GPUs, the features of `shell`,
     /// and with either of these two, or if the rest exceeds `max_bytes` as JSON, the named resources. Returns whether
     /// anything was removed.
     pub fn shorten(&mut self, max_bytes: usize) -> bool {
-        let had_variables = !std::mem::take(&mut self.variables).is_empty();
         let had_gpus = !std::mem::take(&mut self.gpus).is_empty();
         let had_shell = self.shell.take().is_some();
         if had_gpus {
@@ -526,13 +522,7 @@ impl WorkerResources {
         if drops_names {
             self.named = Default::default();
         }
-        had_variables || drops_names
-    }
-
-    /// The resources as others than the worker's master get them.
-    #[must_use]
-    pub fn without_variables(&self) -> WorkerResources {
-        WorkerResources { variables: Vec::new(), ..self.clone() }
+        drops_names
     }
 
     /// Whether the worker is a desktop whose lending policy applies to this user's jobs.

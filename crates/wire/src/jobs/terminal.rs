@@ -1,11 +1,8 @@
 //! Describes the terminal environment from which a job was submitted. `docs/protocol/terminal.md` has the protocol.
 //!
-//! The client sends a [`TerminalSnapshot`], which has names and digests but no values. The worker compares it with the
-//! command's actual environment, and reports the [`TerminalDifferences`]. Values are sent only with `--inherit-env`, as
-//! [`InheritedVariables`].
-//!
-//! The comparison is the worker's task because only it knows what the command gets. It uses digests because values may
-//! be secrets.
+//! The client stores the terminal's variables on the master as [`InheritedVariables`], and sends a [`TerminalSnapshot`]
+//! with each job, which has no values. The worker compares it with the command's actual environment, and reports the
+//! [`TerminalDifferences`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -15,8 +12,6 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 pub use mutirao_primitives::fingerprint::{DirectoryId, MountKind, checksum};
 use serde::{Deserialize, Serialize};
-
-use crate::Json;
 
 /// The key in a command's result that holds its [`TerminalDifferences`].
 pub const DIFFERENCES: &str = "DIFFERENCES";
@@ -29,14 +24,17 @@ pub const VARIABLES_FILE: &str = "variables";
 /// all jobs submitted together.
 pub const PROGRAMS_PREFIX: &str = "MUTIRAO_PROGRAMS_";
 
+/// An internal variable with the names of those that a neighbour's worker gets, separated by `=`, which no name contains.
+pub const FOR_NEIGHBOURS: &str = "MUTIRAO_FOR_NEIGHBOURS";
+
+/// An internal variable with the minor version of the terminal's `python3`, if that belongs to no environment.
+pub const OWN_PYTHON: &str = "MUTIRAO_OWN_PYTHON";
+
 /// The maximum encoded size of [`InheritedVariables`]. Linux usually allows a process 2 MiB.
 pub const MAX_VARIABLES_BYTES: usize = 3 << 20;
 
 /// The maximum length of each [`TerminalSnapshot`] list that is only used for warnings.
 pub const MAX_NAMES: usize = 12;
-
-/// The maximum length of [`TerminalSnapshot::unexported`], which includes the variables that a script sets itself.
-pub const MAX_UNEXPORTED: usize = 100;
 
 /// The variables that hold the directory of an active virtual or conda environment, each with a name for that kind of
 /// environment.
@@ -58,28 +56,19 @@ pub const SHARED_SLURM_ID: &str = "gives all its jobs the same $SLURM_JOB_ID, be
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
 pub struct TerminalSnapshot {
-    /// Exported variables that the command expands. The command does not start if one is missing.
+    /// Makes the worker fetch the job's variables from its master: a keyed digest of their values, a dash, and a random
+    /// word. A worker reuses the variables for jobs with the same text, so no listing may show it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub variables: Option<String>,
+    /// Whether the command has `FILES`, `INPUT` and `OUTPUT` only if it names them.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub only_named_paths: bool,
+    /// Variables without which the command does not start. Jobs of releases up to 0.7.0 have them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub required: BTreeSet<String>,
     /// Programs that must exist before the command starts, because a shell might carry on without them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub required_programs: BTreeSet<String>,
-    /// Exported variables and functions that the command may use.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub optional: BTreeSet<String>,
-    /// Variables that the command may use, and that the terminal lacks. The workers of its own lab may have them.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub unexported: BTreeSet<String>,
-    /// A checksum of each variable that affects the command's programs.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub settings: BTreeMap<String, u32>,
-    /// For each program, the [`checksum`] of the directory in which the user's shell finds it.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub programs: BTreeMap<String, u32>,
-    /// Identifies the client's running kernel, so that a worker can tell if it is on the same machine. On other
-    /// machines, programs are expected to be in different places.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub boot: Option<u32>,
     /// The client's working directory, if the command runs there.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory: Option<DirectoryId>,
@@ -113,12 +102,6 @@ pub struct TerminalSnapshot {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
 pub struct TerminalDifferences {
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub optional: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub settings: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub programs: Vec<String>,
     /// Whether the worker has only a copy of the client's working directory, rather than sharing it.
     #[serde(skip_serializing_if = "Not::not")]
     pub is_copy: bool,
@@ -139,39 +122,12 @@ pub struct TerminalDifferences {
     /// The paths relative to `~` that a sandboxed command looked for in vain. The client checks whether it has them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub home_files: Vec<String>,
-    /// Those of [`TerminalSnapshot::unexported`] that a guest lacked. Its master replaces them with `lab_variables`.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub unset_variables: Vec<String>,
-    /// The variables that a guest lacked, and that a worker of its own lab has.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub lab_variables: Vec<String>,
     /// The GPUs that a command without one could not see, because other jobs held them when it started.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub hidden_gpus: Vec<String>,
     /// The GPUs that a command has used without requesting one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub used_gpus: Vec<String>,
-}
-
-/// Returns a guest's `result` with [`TerminalDifferences::lab_variables`] instead of its unset variables, or `None` if
-/// it has none. `lab_has` tests the [`checksum`] of a name.
-pub fn with_lab_variables(result: &Json, lab_has: impl Fn(u32) -> bool) -> Option<Json> {
-    const UNSET: &str = "UNSET_VARIABLES";
-    // A substring search is much faster than parsing the JSON.
-    if !result.as_str().contains(UNSET) {
-        return None;
-    }
-    let mut result = result.value();
-    let differences = result.get_mut(DIFFERENCES)?.as_object_mut()?;
-    let mut names: Vec<String> = serde_json::from_value(differences.remove(UNSET)?).ok()?;
-    names.truncate(MAX_UNEXPORTED);
-    names.retain(|name| lab_has(checksum(name)));
-    if !names.is_empty() {
-        differences.insert("LAB_VARIABLES".to_owned(), names.into());
-    } else if differences.is_empty() {
-        result.as_object_mut()?.remove(DIFFERENCES);
-    }
-    Some(Json::of(&result))
 }
 
 /// A directory on the submitter's `PATH` that is not one of the system's.
@@ -185,9 +141,19 @@ pub struct ProgramDirectory {
     pub programs: BTreeMap<String, u32>,
 }
 
-/// The variables of `--inherit-env`. They may hold secrets, so `Debug` does not show them.
+/// The terminal's variables. They may hold secrets, so `Debug` does not show them.
 #[derive(Clone, Default, PartialEq)]
 pub struct InheritedVariables(pub BTreeMap<String, OsString>);
+
+impl InheritedVariables {
+    /// Those that a neighbour's worker gets. `None` if the job must not run there.
+    pub fn for_neighbours(mut self) -> Option<InheritedVariables> {
+        let names = self.0.remove(FOR_NEIGHBOURS)?.into_string().ok()?;
+        let names = BTreeSet::from_iter(names.split('='));
+        self.0.retain(|name, _| names.contains(name.as_str()));
+        Some(self)
+    }
+}
 
 impl std::fmt::Debug for InheritedVariables {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -19,10 +19,11 @@ use serde_json::{Value, json};
 use super::declared::{DeclaredCollector, DeclaredFiles, work_dir};
 use super::project::{ProjectRequest, RelayedProject, SnapshotRequest, kit_dir};
 use super::sessions::RelaySession;
-use super::variables::{InheritRequest, VariableSets};
+use super::variables::InheritRequest;
 use super::{RETRY_INTERVAL, SharedRelay, locked};
 use crate::connection::Connection;
 use crate::engine::saving::FileLinkPools;
+use crate::engine::terminal::VariableSets;
 use crate::files::RELAYED_NOTES;
 use crate::files::amend::{CheckpointInheritance, OwnInputs, has_checkpoint};
 use crate::files::inputs::{Exclusions, InputFiles, InputNaming};
@@ -124,6 +125,8 @@ impl RelayUploads {
         let former = (mem::take(&mut self.held), mem::take(&mut self.inheritances));
         let _: io::Result<_> = thread::Builder::new().spawn(move || drop(former));
         self.relocated.clear();
+        // If this fails, the jobs that need the variables fail and say so.
+        let _: io::Result<()> = self.variables.hold_on(master);
         mem::take(&mut self.done)
             .iter()
             .filter_map(|(_, upload)| self.send(upload, master, shared).ok())

@@ -55,6 +55,11 @@ impl RelaySessions {
     /// Pins all further jobs to the current master. Returns a connection to it, unless it is unavailable.
     pub(super) fn pin(&mut self) -> Option<Connection> {
         self.is_pinned = true;
+        self.primary_master()
+    }
+
+    /// A connection to the master that gets new jobs, unless it is unavailable.
+    pub(super) fn primary_master(&self) -> Option<Connection> {
         self.all[self.primary].connected_master()
     }
 

@@ -1,75 +1,136 @@
-//! The variables of `--inherit-env`: which are passed on, how they count in a job's identity, and their upload.
+//! Decides which of the terminal's variables a job gets, and how they count in its identity. Commands, Python and
+//! Snakemake all use this table.
+//!
+//! | Variables | In the user's lab | At a neighbour |
+//! |---|---|---|
+//! | of the machine or the login session | no | no |
+//! | that look like credentials | if named | no; a job that gets one stays in the lab |
+//! | `PATH` and the active environment | yes, as far as the worker has them | no |
+//! | all others | yes | if named, or if they are settings of interpreters and numerical libraries |
+//!
+//! A variable is *named* if its name is a word in the command or in a text file that is sent. With `--inherit-env`, a
+//! job gets all credentials, and runs only on its own master's workers.
 //!
 //! Job identities are visible in listings, so every digest here is keyed with a per-account secret. Otherwise it could
 //! be used to confirm a guessed password.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::OsStr;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::OnceLock;
 use std::{env, fs};
 
 use mutirao_auth::nonce;
-use mutirao_conventions::variables::{exported_function_name, is_inherited, is_listed};
-use mutirao_files::link::{LinkPool, LinkRequest, TransferPeer};
-use mutirao_os::fingerprints::{directory_id, is_system_directory, program_version, programs_in};
+use mutirao_conventions::variables::{
+    ACTIVE_ENV_VARIABLES, exported_function_name, is_credential, is_inherited, is_listed, is_portable_setting,
+};
 use mutirao_os::{create_scratch_dir, state_directory};
-use mutirao_wire::ServiceName;
 use mutirao_wire::batch::digest;
-use mutirao_wire::terminal::{ENVIRONMENTS, InheritedVariables, PROGRAMS_PREFIX, ProgramDirectory};
+use mutirao_wire::command::SANDBOXED_VARIABLE;
+use mutirao_wire::terminal::{ENVIRONMENTS, FOR_NEIGHBOURS, InheritedVariables};
 use ring::hmac;
+use serde::Deserialize;
 
-use crate::connection::Connection;
-use crate::files::open_link;
-
-/// Variables in which tools keep their own state. Jobs inherit them, but they differ between terminals without
-/// affecting results.
+/// Variables in which tools and editors keep their own state. Jobs inherit them, but they differ between terminals
+/// without affecting results.
 const BOOKKEEPING: &str = "CONDA_SHLVL CONDA_PREFIX_* CONDA_PROMPT_MODIFIER VIRTUAL_ENV_PROMPT _OLD_VIRTUAL_* _ModuleTable* \
-    __LMOD_* __MODULES_* DIRENV_* __MISE_* FNM_MULTISHELL_PATH LS_COLORS GIT_ASKPASS BROWSER";
+    __LMOD_* __MODULES_* DIRENV_* __MISE_* FNM_MULTISHELL_PATH LS_COLORS GIT_ASKPASS BROWSER EDITOR VISUAL GIT_EDITOR \
+    PAGER GIT_PAGER SSH_ASKPASS* XDG_DATA_DIRS XDG_CONFIG_DIRS ORIGINAL_XDG_* CHROME_DESKTOP GDK_* GDM* GTK* QT_IM_MODULE* \
+    QT_ACCESSIBILITY XMODIFIERS IM_CONFIG_* XCURSOR_* PYTHONSTARTUP PYTHON_BASIC_REPL BUNDLED_DEBUGPY_PATH PYDEVD_* \
+    DEBUGPY_* TERMINAL_EMULATOR INSIDE_EMACS VIM VIMRUNTIME VIM_* MYVIMRC NVIM_* RSTUDIO* JUPYTER_SERVER_* \
+    PYTEST_CURRENT_TEST NODE_CPU_THRESHOLD NODE_FILE NODE_GROUP_LABEL NODE_INSECURE NODE_INTERVAL NODE_LOG_LEVEL \
+    NODE_NEIGHBOURS NODE_PORT NODE_SUPERVISOR";
 
-/// The variables of the active Python or conda environment, which are dropped if the jobs have their own conda
-/// environment.
-const ACTIVE_ENV_VARIABLES: &str = "CONDA_* VIRTUAL_ENV PYTHONHOME";
+/// Parts of the directories that editors and version managers add to the `PATH` of each terminal.
+const SESSION_DIRS: [&str; 4] = ["/.vscode", "/.cursor", "/Code/User/", "/fnm_multishells/"];
 
-/// The maximum number of programs in one `ProgramDirectory`; longer lists are split. Each list is sent as an inherited
-/// variable, and so stays below the 128 KiB that Linux allows a variable.
-const MAX_PROGRAMS_PER_VARIABLE: usize = 400;
+/// What a worker sets for one job. A client that runs in a job must not pass it on to others.
+const JOB_VARIABLES: &str = "FILES INPUT OUTPUT SETUP_DIR ATTEMPT JOB_SLOTS JOB_MEMORY JOB_GPU_MEMORY NEEDS_*";
 
-/// The environment variables that the jobs of one run inherit.
+/// Which credentials the jobs get.
+#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum InheritMode {
+    /// The named ones.
+    Default,
+    /// All, as with `--inherit-env`.
+    #[default]
+    All,
+}
+
+/// The terminal's variables, from which each job of a run gets a [`Selection`].
 #[derive(Clone, Debug)]
 pub struct InheritedEnv {
-    /// The user's shell, if it is bash or has the same quoting rules.
+    pub mode: InheritMode,
+    /// With [`InheritMode::All`], the user's shell, if it is bash or has the same quoting rules.
     pub shell: Option<&'static str>,
     variables: InheritedVariables,
-    /// A fingerprint of each variable whose change makes a job run again.
+    /// A fingerprint of each variable that all jobs get, and whose change makes them run again.
     pub(crate) fingerprints: BTreeMap<String, u64>,
-    /// A digest of all the fingerprints.
+    /// A digest of these fingerprints.
     pub(crate) digest: String,
+    /// The fingerprint of each variable that a job gets only if it is named.
+    credentials: BTreeMap<String, u64>,
+    /// The variables that each word names.
+    words: HashMap<Vec<u8>, Vec<String>>,
+    /// The internal variables that describe the programs on the `PATH`.
+    programs: OnceLock<InheritedVariables>,
+}
+
+/// What one job gets.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Selection {
+    /// A digest of the values that count.
+    pub(crate) digest: String,
+    /// The named credentials. If there are any, the job must stay in the lab.
+    pub(crate) credentials: Vec<String>,
+    named: BTreeSet<String>,
 }
 
 impl InheritedEnv {
-    /// Selects the `exported` variables that jobs inherit. `has_conda` means that the jobs have their own conda
-    /// environment. Fails if the digest key can be neither read nor created.
-    pub fn new(exported: InheritedVariables, has_conda: bool) -> io::Result<InheritedEnv> {
-        Ok(InheritedEnv::with_key(exported, has_conda, &account_key()?))
+    /// Selects the `exported` variables that jobs may inherit. `has_conda` means that the jobs have their own conda
+    /// environment. With [`InheritMode::All`], it fails if the digest key can be neither read nor created.
+    pub fn new(exported: InheritedVariables, mode: InheritMode, has_conda: bool) -> io::Result<InheritedEnv> {
+        let key = match account_key() {
+            // Commands must work without a state directory. An update then takes all values for changed.
+            Err(_) if mode == InheritMode::Default => nonce().into_bytes(),
+            key => key?,
+        };
+        Ok(InheritedEnv::with_key(exported, mode, has_conda, &key))
     }
 
-    fn with_key(mut variables: InheritedVariables, has_conda: bool, key: &[u8]) -> InheritedEnv {
+    fn with_key(mut variables: InheritedVariables, mode: InheritMode, has_conda: bool, key: &[u8]) -> InheritedEnv {
         // GNU screen sets `WINDOW`, but users may use that name too, so it is dropped only inside screen.
         let is_in_screen = variables.0.contains_key("STY");
+        let is_in_job = variables.0.contains_key(SANDBOXED_VARIABLE);
         variables.0.retain(|name, value| {
             let is_deleted = ENVIRONMENTS.iter().any(|(known, _)| known == name) && !Path::new(value).is_dir();
             let is_replaced = has_conda && is_listed(ACTIVE_ENV_VARIABLES, name);
             let is_set_by_screen = is_in_screen && name == "WINDOW" && value.len() == 1;
-            is_inherited(name) && !is_deleted && !is_replaced && !is_set_by_screen
+            let is_set_by_worker = is_in_job && is_listed(JOB_VARIABLES, name);
+            is_inherited(name) && !is_deleted && !is_replaced && !is_set_by_screen && !is_set_by_worker
         });
         let key = hmac::Key::new(hmac::HMAC_SHA256, key);
-        let counted = variables.0.iter().filter(|(name, _)| !is_listed(BOOKKEEPING, name));
-        let fingerprints = BTreeMap::from_iter(
-            counted.map(|(name, value)| (name.clone(), digest([hmac::sign(&key, &normalised(name, value))]))),
-        );
-        let digest = format!("{:x}", digest(fingerprints.iter().map(|(name, number)| format!("{name}={number}"))));
-        InheritedEnv { shell: shell_of(&variables), variables, fingerprints, digest }
+        let mut fingerprints = BTreeMap::new();
+        let mut credentials = BTreeMap::new();
+        let mut words = HashMap::<Vec<u8>, Vec<String>>::new();
+        for (name, value) in &variables.0 {
+            let fingerprint = digest([hmac::sign(&key, &normalised(name, value))]);
+            if mode == InheritMode::Default && is_credential(name, &value.to_string_lossy()) {
+                credentials.insert(name.clone(), fingerprint);
+            } else if !is_listed(BOOKKEEPING, name) {
+                fingerprints.insert(name.clone(), fingerprint);
+            }
+            if mode == InheritMode::Default
+                && let Some(word) = words_of(exported_function_name(name).unwrap_or(name).as_bytes()).next()
+            {
+                words.entry(word.to_vec()).or_default().push(name.clone());
+            }
+        }
+        let shell = if mode == InheritMode::All { shell_of(&variables) } else { None };
+        let digest = digest_of(fingerprints.iter());
+        InheritedEnv { mode, shell, variables, fingerprints, digest, credentials, words, programs: OnceLock::new() }
     }
 
     /// Whether the terminal exports a function of this name.
@@ -77,50 +138,60 @@ impl InheritedEnv {
         self.variables.0.keys().any(|variable| exported_function_name(variable) == Some(name))
     }
 
-    /// Uploads the variables to a master, and returns the name of their set. The set is deleted after a day unless a
-    /// job refers to it.
-    pub(crate) fn upload(&self, master: &mut Connection) -> io::Result<ServiceName> {
-        master.connect().map_err(io::Error::other)?;
-        let set = nonce()[..24].to_owned();
-        let mut variables = self.variables.clone();
-        for (index, dir) in self.variables.0.get("PATH").into_iter().flat_map(|path| programs_on(path)).enumerate() {
-            variables.0.insert(format!("{PROGRAMS_PREFIX}{index}"), serde_json::to_string(&dir)?.into());
+    /// Adds the variables that `text` names to `named`. The body of a named function counts as part of the text.
+    pub(crate) fn search(&self, text: &[u8], named: &mut BTreeSet<String>) {
+        for name in words_of(text).filter_map(|word| self.words.get(word)).flatten() {
+            if named.insert(name.clone()) && exported_function_name(name).is_some() {
+                self.search(self.variables.0[name].as_encoded_bytes(), named);
+            }
         }
-        let request = LinkRequest { variables: Some((set.clone(), variables)), ..LinkRequest::default() };
-        let connect = |_| open_link(master);
-        TransferPeer::new(&LinkPool::default(), Some(&connect), request, &|| Ok(())).variables().map_err(|error| {
-            io::Error::new(
-                error.kind(),
-                format!("--inherit-env: {} cannot store the variables: {error}", master.address()),
-            )
-        })?;
-        Ok(ServiceName::new(set).expect("it has only letters and digits"))
+    }
+
+    pub(crate) fn is_credential(&self, name: &str) -> bool {
+        self.credentials.contains_key(name)
+    }
+
+    /// What a job gets that has named these variables.
+    pub(crate) fn select(&self, named: BTreeSet<String>) -> Selection {
+        let passed = || self.credentials.iter().filter(|(name, _)| named.contains(*name));
+        let credentials = Vec::from_iter(passed().map(|(name, _)| name.clone()));
+        let digest = if credentials.is_empty() {
+            self.digest.clone()
+        } else {
+            digest_of(self.fingerprints.iter().chain(passed()))
+        };
+        Selection { digest, credentials, named }
+    }
+
+    /// The credentials that a job does not get.
+    pub(crate) fn withheld(&self, selection: &Selection) -> Vec<String> {
+        self.credentials.keys().filter(|name| !selection.named.contains(*name)).cloned().collect()
+    }
+
+    /// The variables that a master stores for a job, with the internal ones.
+    pub(super) fn contents(&self, selection: &Selection) -> InheritedVariables {
+        let mut passed = self.variables.clone();
+        passed.0.retain(|name, _| !self.is_credential(name) || selection.named.contains(name));
+        if self.mode == InheritMode::Default && selection.credentials.is_empty() {
+            let may_leave = |name: &str, value: &OsStr| {
+                let is_wanted = selection.named.contains(name) || is_portable_setting(name, &value.to_string_lossy());
+                is_wanted && name != "PATH" && !is_listed(ACTIVE_ENV_VARIABLES, name)
+            };
+            let names = passed.0.iter().filter(|(name, value)| may_leave(name, value)).map(|(name, _)| name.as_str());
+            let names = Vec::from_iter(names).join("=");
+            passed.0.insert(FOR_NEIGHBOURS.to_owned(), names.into());
+        }
+        passed.0.extend(self.programs.get_or_init(|| super::programs::describe(&self.variables)).0.clone());
+        passed
     }
 }
 
-/// Lists the programs on `search_path` that are outside the system directories, with their versions. A worker uses this
-/// to detect whether the same names would run different programs there.
-fn programs_on(search_path: &OsStr) -> Vec<ProgramDirectory> {
-    let mut found = Vec::new();
-    let mut seen = HashSet::new();
-    let mut system_dirs: Vec<PathBuf> = Vec::new();
-    for dir in env::split_paths(search_path).filter(|dir| dir.is_absolute()) {
-        if is_system_directory(&dir) {
-            system_dirs.push(dir);
-            continue;
-        }
-        let mut names = Vec::from_iter(programs_in(&dir));
-        names.retain(|name| seen.insert(name.clone()) && !system_dirs.iter().any(|it| it.join(name).exists()));
-        let programs =
-            Vec::from_iter(names.into_iter().filter_map(|it| Some((it.clone(), program_version(&dir.join(it))?))));
-        let entry = |part: &[(String, u32)]| ProgramDirectory {
-            path: dir.to_string_lossy().into_owned(),
-            id: directory_id(&dir),
-            programs: part.iter().cloned().collect(),
-        };
-        found.extend(programs.chunks(MAX_PROGRAMS_PER_VARIABLE).map(entry));
-    }
-    found
+fn digest_of<'a>(fingerprints: impl Iterator<Item = (&'a String, &'a u64)>) -> String {
+    format!("{:x}", digest(fingerprints.map(|(name, number)| format!("{name}={number}"))))
+}
+
+fn words_of(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    text.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_').filter(|word| !word.is_empty())
 }
 
 /// Detects the user's shell. The parent process takes precedence over `SHELL`, which only names the login shell.
@@ -136,13 +207,15 @@ fn shell_of(variables: &InheritedVariables) -> Option<&'static str> {
     if has_functions { Some("bash") } else { known(variables.0.get("SHELL")?.as_ref()) }
 }
 
-/// Removes duplicate entries from a search path, because each nested shell adds its profile's entries again.
+/// Removes duplicate entries from a search path, because each nested shell adds its profile's entries again, and those
+/// of one terminal.
 fn normalised(name: &str, value: &OsStr) -> Vec<u8> {
     if !name.ends_with("PATH") && !name.ends_with("_DIRS") {
         return value.as_encoded_bytes().to_vec();
     }
     let mut seen = HashSet::new();
-    let dirs = env::split_paths(value).filter(|dir| seen.insert(dir.clone()));
+    let is_lasting = |dir: &Path| !SESSION_DIRS.iter().any(|part| dir.to_string_lossy().contains(part));
+    let dirs = env::split_paths(value).filter(|dir| is_lasting(dir) && seen.insert(dir.clone()));
     Vec::from_iter(dirs.map(|dir| dir.into_os_string().into_encoded_bytes())).join(&0)
 }
 
@@ -164,23 +237,45 @@ fn account_key() -> io::Result<Vec<u8>> {
 mod tests {
     use super::*;
 
-    fn digest_of(variables: &str, key: &[u8]) -> String {
+    fn terminal(variables: &str, mode: InheritMode, key: &[u8]) -> InheritedEnv {
         let pairs = variables.split(' ').filter_map(|pair| pair.split_once('='));
-        InheritedEnv::with_key(
-            InheritedVariables(pairs.map(|(name, value)| (name.into(), value.into())).collect()),
-            false,
-            key,
-        )
-        .digest
+        let exported = InheritedVariables(pairs.map(|(name, value)| (name.into(), value.into())).collect());
+        InheritedEnv::with_key(exported, mode, false, key)
     }
 
     #[test]
     fn the_digest_depends_on_values_and_the_key_but_not_on_the_session() {
-        let first = digest_of("A=1 PATH=/a:/b SSH_TTY=1", b"key");
-        assert_eq!(first, digest_of("A=1 PATH=/a:/a:/b TMUX_PANE=2 CONDA_SHLVL=2 STY=3 WINDOW=4 SHLVL=5", b"key"));
-        for other in ["A=2 PATH=/a:/b", "A=1 PATH=/b:/a", "PATH=/a:/b", "A=1 PATH=/a:/b WINDOW=4"] {
-            assert_ne!(first, digest_of(other, b"key"), "{other}");
+        let digest = |variables| terminal(variables, InheritMode::Default, b"key").digest;
+        let first = digest("A=1 PATH=/a:/b SSH_TTY=1");
+        for same in [
+            "A=1 PATH=/a:/a:/b TMUX_PANE=2 CONDA_SHLVL=2 STY=3 WINDOW=4 SHLVL=5",
+            "A=1 PATH=/h/.vscode-server/bin:/a:/b PYTHONSTARTUP=x NODE_NEIGHBOURS=1 HF_TOKEN=x",
+            "A=1 PATH=/a:/b JOB_CONFINED=0 OUTPUT=/job/output",
+        ] {
+            assert_eq!(first, digest(same), "{same}");
         }
-        assert_ne!(first, digest_of("A=1 PATH=/a:/b", b"other"));
+        for other in ["A=2 PATH=/a:/b", "A=1 PATH=/b:/a", "PATH=/a:/b", "A=1 PATH=/a:/b WINDOW=4"] {
+            assert_ne!(first, digest(other), "{other}");
+        }
+        assert_ne!(first, terminal("A=1 PATH=/a:/b", InheritMode::Default, b"other").digest);
+    }
+
+    #[test]
+    fn credentials_and_neighbours_depend_on_the_names_in_the_text() {
+        let exported = "A=1 B=2 BASH_FUNC_f%%=$B HF_TOKEN=x HOME=/h OMP_NUM_THREADS=2 PATH=/bin";
+        let passed = |mode, text: &str| {
+            let terminal = terminal(exported, mode, b"key");
+            let mut named = BTreeSet::new();
+            terminal.search(text.as_bytes(), &mut named);
+            let contents = terminal.contents(&terminal.select(named));
+            assert!(contents.0.contains_key("A") && !contents.0.contains_key("HOME"));
+            let for_neighbours = contents.clone().for_neighbours().map(|it| Vec::from_iter(it.0.into_keys()).join(" "));
+            (contents.0.contains_key("HF_TOKEN"), for_neighbours)
+        };
+        let at_neighbour = |names: &str| (false, Some(names.to_owned()));
+        assert_eq!(passed(InheritMode::Default, "AB HF_TOKENS $PATH $HOME"), at_neighbour("OMP_NUM_THREADS"));
+        assert_eq!(passed(InheritMode::Default, "f ${A:-0}"), at_neighbour("A B BASH_FUNC_f%% OMP_NUM_THREADS"));
+        assert_eq!(passed(InheritMode::Default, "environ['HF_TOKEN']"), (true, None));
+        assert_eq!(passed(InheritMode::All, ""), (true, None));
     }
 }

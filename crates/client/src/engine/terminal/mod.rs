@@ -1,21 +1,27 @@
 //! Makes a job behave as its command would in the user's terminal, or warns about the differences.
 //!
 //! ```text
-//!   survey      finds what a command uses from the terminal's environment, so that its worker can compare
-//!   inherited   selects and uploads the variables of `--inherit-env`
+//!   inherited   decides which of the terminal's variables a job gets;  sets: uploads them
+//!   programs    describes the programs on the terminal's `PATH`
+//!   survey      finds the files that a command mentions, so that its worker can compare
 //!   warnings    turns the differences that workers report into one warning each
 //! ```
 
 mod inherited;
+mod programs;
+mod sets;
 mod survey;
 mod warnings;
 
 use std::path::{Path, PathBuf};
 
-pub use inherited::InheritedEnv;
+pub(crate) use inherited::Selection;
+pub use inherited::{InheritMode, InheritedEnv};
 use mutirao_wire::terminal::InheritedVariables;
+pub(crate) use sets::VariableSets;
 pub use survey::TerminalSurvey;
 pub(super) use survey::first_program;
+pub(super) use warnings::remember_withheld;
 pub use warnings::{TerminalWarnings, gpu_remarks};
 
 /// The root of the project around `dir`, or `dir` itself if that is too broad to be a project.

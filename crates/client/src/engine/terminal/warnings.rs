@@ -1,14 +1,12 @@
 //! Tells the user how the environment of finished jobs differed from the terminal. Each difference is reported once.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::path::{Component, Path};
+use std::sync::{Mutex, PoisonError};
 
-use mutirao_conventions::variables::{exported_function_name, is_inherited};
-use mutirao_wire::terminal::{
-    DIFFERENCES, ENVIRONMENTS, MODULES, SEND_DIRECTORY, SHARED_SLURM_ID, TerminalDifferences,
-};
+use mutirao_wire::terminal::{DIFFERENCES, SEND_DIRECTORY, SHARED_SLURM_ID, TerminalDifferences};
 use mutirao_wire::text::one_line;
-use mutirao_wire::{JobView, Json, ServerId};
+use mutirao_wire::{JobStatus, JobView, Json, ServerId};
 
 use crate::connection::Connection;
 use crate::engine::checkpoints::result_field;
@@ -18,6 +16,23 @@ use crate::question::list_workers;
 /// The maximum number of differing files to report. In a stale copy of the directory, every job's input may differ.
 const MAX_FILES: usize = 20;
 
+/// The credentials that jobs of this process did not get, until a failure has named them.
+static WITHHELD: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+/// Makes the next failed job name these credentials.
+pub(crate) fn remember_withheld(names: Vec<String>) {
+    WITHHELD.lock().unwrap_or_else(PoisonError::into_inner).extend(names);
+}
+
+fn withheld_note() -> Option<String> {
+    let names = Vec::from_iter(std::mem::take(&mut *WITHHELD.lock().unwrap_or_else(PoisonError::into_inner)));
+    let first = names.first()?;
+    let all = names.join(", $");
+    Some(format!(
+        "note: the job did not get the credentials ${all}; if it needs one, add --env {first}, or --inherit-env"
+    ))
+}
+
 /// The warnings of one run.
 #[derive(Default)]
 pub struct TerminalWarnings {
@@ -26,11 +41,19 @@ pub struct TerminalWarnings {
     files: HashSet<String>,
     /// The paths below `~` that have been reported.
     home_files: HashSet<String>,
+    has_named_withheld: bool,
 }
 
 impl TerminalWarnings {
     /// Shows this job's differences that were not reported yet. `master` is asked only for the worker's name.
     pub fn report(&mut self, job: &JobView, master: &Connection, show: EventHandler) {
+        if matches!(job.status, JobStatus::Nok | JobStatus::Buried)
+            && !self.has_named_withheld
+            && let Some(note) = withheld_note()
+        {
+            self.has_named_withheld = true;
+            show(EngineEvent::Explanation(&one_line(&note)));
+        }
         let Some(found) =
             job.result.as_ref().and_then(|result| result_field::<TerminalDifferences>(result, DIFFERENCES))
         else {
@@ -112,39 +135,7 @@ fn has_setting(home: &Path, path: &str) -> bool {
 
 /// Describes the environment differences, each as a clause that follows "worker NAME".
 fn describe_differences(found: &TerminalDifferences) -> Vec<String> {
-    let advice = |name: &str| {
-        let inherit = if is_inherited(name) { "--inherit-env, or " } else { "" };
-        format!("add {inherit}--env {name}")
-    };
-    let mut clauses = Vec::from_iter(found.optional.iter().map(|name| match exported_function_name(name) {
-        Some(function) => format!("does not have your shell function `{function}`; add --inherit-env"),
-        None => format!("does not have ${name}, which your terminal exports and the command may use; {}", advice(name)),
-    }));
-    clauses.extend(found.lab_variables.iter().map(|name| {
-        format!(
-            "does not have ${name}, which your lab's workers have and the command may use; add --env {name}=VALUE, or \
-             --local"
-        )
-    }));
-    let mut active = Vec::new();
-    for name in &found.settings {
-        match ENVIRONMENTS.iter().chain(&[(MODULES, "environment modules")]).find(|(known, _)| known == name) {
-            Some((_, kind)) => active.push(*kind),
-            None if found.optional.contains(name) => {}
-            None => clauses.push(format!("does not have your terminal's value of ${name}; {}", advice(name))),
-        }
-    }
-    if active.is_empty() {
-        let clause =
-            |name| format!("has a different PATH, and does not run your terminal's `{name}`; add --inherit-env");
-        clauses.extend(found.programs.iter().map(clause));
-    } else {
-        let advice = match ENVIRONMENTS.iter().find(|(name, _)| found.settings.iter().any(|it| it == name)) {
-            Some((name, _)) => format!("send it with --software \"${name}\", or add --inherit-env"),
-            None => "add --inherit-env, or send the packages with --project or --software".to_owned(),
-        };
-        clauses.push(format!("does not use your active {}; {advice}", active.join(" and ")));
-    }
+    let mut clauses = Vec::new();
     clauses.extend(found.versions.iter().map(|name| {
         format!("has run its own `{name}`, which differs from your terminal's; send yours with --project or --software")
     }));

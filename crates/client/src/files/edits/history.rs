@@ -31,6 +31,8 @@ pub(super) struct EditHistory {
     named: HashSet<u64>,
     /// The paths and variables of the current inputs, by their digests. Empty if there is no earlier run.
     names: HashMap<u64, String>,
+    /// The digests of the variables among them.
+    variables: HashSet<u64>,
     /// The digests of the paths that have an unedited output of this command, such as the log of a failed job.
     outputs: HashSet<u64>,
     /// For each earlier run's id, how its shared inputs differ from the current ones.
@@ -103,12 +105,13 @@ impl EditHistory {
         snapshot
     }
 
-    /// The entries of a snapshot for the variables of `--inherit-env`.
+    /// The entries of a snapshot for the inherited variables.
     pub(super) fn variables(&mut self, inherited: &InheritedEnv) -> InputSnapshot {
         let entry = |(name, fingerprint): (&String, &u64)| {
             let name = format!("${name}");
             let key = digest([&name]);
             self.names.insert(key, name);
+            self.variables.insert(key);
             (key, *fingerprint)
         };
         inherited.fingerprints.iter().map(entry).collect()
@@ -132,9 +135,12 @@ impl EditHistory {
             let is_own = self.own_versions.get(path).is_some_and(|versions| versions.contains(&now));
             old.get(path).copied() != now && !is_own && !self.outputs.contains(path)
         };
+        // Runs of releases up to 0.7.0 had no variables, and that they have some now is no change of the user's.
+        let had_variables = self.variables.iter().any(|key| old.contains_key(key));
+        let is_added = |path: &u64| !old.contains_key(path) && (had_variables || !self.variables.contains(path));
         SnapshotDiff {
             modified: old.keys().copied().filter(is_changed).collect(),
-            added: new.keys().copied().filter(|path| !old.contains_key(path)).filter(is_changed).collect(),
+            added: new.keys().copied().filter(is_added).filter(is_changed).collect(),
         }
     }
 

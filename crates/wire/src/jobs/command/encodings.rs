@@ -57,5 +57,11 @@ impl CommandSpec {
     pub fn setup_key(&self, setup: &SetupSpec) -> String {
         json!([self.source["env"], self.source["dir"], setup.inputs]).to_string()
             + self.inherited.as_deref().unwrap_or_default()
+            + self.variables_key().and_then(|key| key.split('-').next()).unwrap_or_default()
+    }
+
+    /// See [`crate::terminal::TerminalSnapshot::variables`].
+    pub fn variables_key(&self) -> Option<&str> {
+        self.terminal.as_ref()?.variables.as_deref()
     }
 }
