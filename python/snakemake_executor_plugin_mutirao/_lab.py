@@ -95,7 +95,11 @@ class Lab:
                 "MUTIRAO_VIEW": "",
             },
             "outputs": ["."],
-            "terminal": {"required_programs": sorted(step.programs), "umask": self.bridge.umask},
+            "terminal": {
+                "required_programs": sorted(step.programs),
+                "umask": self.bridge.umask,
+                "only_named_paths": True,
+            },
             "may_exceed_memory": True,
             "wants_origin": True,
         }

@@ -49,7 +49,6 @@ class Variables:
         self._given: Collection[str] = ()
         self._wants_neighbours = False
         self._snapshot: object = None
-        self._moves = 0
         # Names the variables that differ from the last run of an updated batch.
         self.change = ""
         # The names that were found, and those that are still searched for.
@@ -82,9 +81,9 @@ class Variables:
             return None
         # Reading `os.environ` itself would take longer than all the rest of a call.
         present = getattr(os.environ, "_data", os.environ)
-        is_stale = present != self._snapshot or self._moves != self._bridge.moves
+        is_stale = present != self._snapshot
         if is_stale:
-            self._snapshot, self._moves, self._word_count = dict(present), self._bridge.moves, -1
+            self._snapshot, self._word_count = dict(present), -1
             if self._request["MODE"] == "DEFAULT":
                 self._wanted = set(map(os.fsencode, self._names())).difference(self._named)
                 self._wanted.difference_update(map(os.fsencode, self._bridge.not_inherited))
