@@ -80,6 +80,7 @@ def test_a_credential_is_passed_only_if_it_is_named_and_a_failure_lists_the_othe
 @pytest.mark.parametrize("inherit_env", [None, False])
 def test_joblib_and_the_client_pass_variables_unless_that_is_turned_off(cluster, program, monkeypatch, inherit_env):
     monkeypatch.setenv("COLOUR", "vermilion")
+    monkeypatch.setenv("PYTHONSAFEPATH", "1")
     expected = "vermilion" if inherit_env is None else "none"
     with joblib.parallel_config("mutirao", inherit_env=inherit_env):
         colour, job = joblib.Parallel(2)(joblib.delayed(os.getenv)(name, "none") for name in ("COLOUR", "JOB_ID"))

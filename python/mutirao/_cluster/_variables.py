@@ -34,7 +34,7 @@ _MAX_TEXT_BYTES = 1 << 20
 _ONLY_WORDS = re.sub(rb"\W", b" ", bytes(range(256)))
 
 # Jupyter and pytest describe their sessions in these, and a worker the process of a call.
-_OF_SESSION = re.compile(r"JPY_.*|PYTEST_CURRENT_TEST|SETUP_DIR|RESIDENT_(DIR|KIT|FRAMES|GUEST|DEADLINE_MS)")
+_OF_SESSION = re.compile(r"JPY_.*|PYTEST_CURRENT_TEST|RESIDENT_(DIR|KIT|FRAMES|GUEST|DEADLINE_MS)")
 
 # A program that makes an executor for each step hears each note once.
 _told: set[str] = set()

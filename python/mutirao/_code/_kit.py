@@ -38,6 +38,12 @@ from ._sources import LIBRARIES
 
 _STARTERS = {"run.py": "_worker._runner", "prepare.py": "_software._install"}
 
+# The caller's `PYTHONSAFEPATH` keeps Python from looking beside a starter.
+_OWN_DIRECTORY = """import os, sys
+if getattr(sys.flags, "safe_path", False):
+    sys.path.insert(0, os.path.dirname(os.path.realpath(__file__)))
+"""
+
 # Other files than code travel with their package up to this size, in bytes.
 _MAX_DATA = 1 << 20
 _CODE = (".py", ".so", ".pyd")
@@ -285,7 +291,7 @@ class Kit:
         files = {path: content for module in self._modules.values() for path, content in module.items()}
         for name, module in _STARTERS.items():
             start = f"if __name__ == '__main__':\n    from mutirao.{module} import main\n\n    main()\n"
-            files[f"lib/{name}"] = start.encode()
+            files[f"lib/{name}"] = (_OWN_DIRECTORY + start).encode()
         own = [place for name, places in self._places.items() if name not in LIBRARIES for place in places]
         files.update({f"metadata/{path}": content for path, content in _installed.metadata_for(own).items()})
         files.update({"caller": self._caller(), "lib/setup": self.setup})
