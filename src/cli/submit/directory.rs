@@ -3,6 +3,8 @@
 
 use std::env;
 
+use mutirao_cli_support::{CliResult, CommandError};
+use mutirao_client::engine::piped_input::is_unread_file;
 use mutirao_wire::shell::{ignores_directory, quoted_line};
 
 use super::{SubmitArgs, work};
@@ -26,6 +28,17 @@ impl SubmitArgs {
             words => quoted_line(words),
         };
         self.workdir.is_none() && !self.has_private_directory() && !ignores_directory(&line)
+    }
+
+    /// Refuses a command such as `sh -c 'sort > out' < in`, whose shell would empty the user's file before the worker
+    /// sees that the command lacks its input.
+    pub(super) fn check_redirection(&self) -> CliResult<()> {
+        if self.has_default_dir() && self.command.iter().any(|word| word.contains('>')) && is_unread_file() {
+            let hint = "send it with `--project --input -`, or add `< /dev/null` if the command needs no input";
+            let error = CommandError::usage("nothing was sent: the job would not get the file on standard input");
+            return Err(error.with_hint(hint));
+        }
+        Ok(())
     }
 
     pub(super) fn has_private_directory(&self) -> bool {

@@ -204,6 +204,7 @@ pub(crate) fn run(mut args: SubmitArgs) -> CliResult {
 
 fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult {
     let submit = args.submit().map_err(CommandError::usage)?;
+    args.check_redirection()?;
     if !args.for_make {
         warn_of_mistakes(args);
     }

@@ -60,6 +60,7 @@ fn a_command_that_reads_gets_the_piped_input_or_fails() {
     ] {
         fixture.assert_stderr(line, 1, "--input -");
     }
+    fixture.assert_stderr("node submit --wait -- sh -c 'sort > keep' < in", 2, "--input -");
     assert_eq!(fixture.ok("node submit --wait -- cat keep 0<> ../pipe"), "old\n");
     assert_eq!(fixture.ok("node submit --wait --input - -- cat < in"), "1\n2\n3\n");
     let each_line = "while read n; do node submit --wait -- echo $n; done";

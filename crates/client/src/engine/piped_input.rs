@@ -16,6 +16,16 @@ pub fn has_piped_input() -> bool {
     false
 }
 
+/// Whether standard input is a file of which nothing has been read, so that it does not feed a `while read` loop.
+pub fn is_unread_file() -> bool {
+    #[cfg(unix)]
+    if let Ok(mut input) = std::os::fd::AsFd::as_fd(&std::io::stdin()).try_clone_to_owned().map(std::fs::File::from) {
+        return input.metadata().is_ok_and(|found| found.is_file() && found.len() > 0)
+            && std::io::Seek::stream_position(&mut input).is_ok_and(|position| position == 0);
+    }
+    false
+}
+
 #[cfg(unix)]
 fn may_have_data(mut input: &std::fs::File) -> std::io::Result<bool> {
     use std::io::{IsTerminal, Seek};
