@@ -59,7 +59,8 @@ def compare() -> None:
         warning = results(name, "node submit --delay 1d -- ./job.sh 2>warning")["warning"]
         line = next(line for line in warning.splitlines() if line.startswith("  mutirao "))
         # The stored modules must be enough.
-        line = line.replace("mutirao submit", "mutirao submit --wait").replace("--inherit-env", "")
+        line = line.replace("mutirao submit", "mutirao submit --wait")
+        line = line.replace("--inherit-env ", "--inherit-env=false ")
         found = results(name, line)
         assert found == expected[name], (line, found, expected[name])
         print(f"  {name}: as under sbatch")

@@ -40,6 +40,11 @@ const DIFFERENCES: &[AllowedDifference] = &[
         recorded: "--workdir <DIR>  [default: ., the worker's own]",
         current: "--workdir <DIR>  [default: the current directory]",
     },
+    AllowedDifference {
+        commands: &["each", "submit"],
+        recorded: "--inherit-env",
+        current: "--inherit-env[=<BOOL>]  [values: true, false]",
+    },
     AllowedDifference { commands: &["value set"], recorded: "[VALUE]", current: "<VALUE>" },
     AllowedDifference {
         commands: &["each"],

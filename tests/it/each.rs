@@ -200,10 +200,10 @@ fn a_worker_without_bash_fails_the_job_and_the_client_names_the_remedy() {
     let programs = programs_without_bash();
     let mut worker = worker_command(&fixture.master.address(), "w", &["--allow-exec"]);
     let _worker = TestProcess::spawn(worker.env("PATH", programs.path()));
-    let (printed, said) = fixture.exits(1, "each echo ::: a", "");
+    let (printed, said) = fixture.exits(1, "each --inherit-env=false echo ::: a", "");
     assert_eq!(printed, "");
     assert_contains(&said, "--shell sh");
-    assert_eq!(fixture.node("each --shell sh echo ::: a"), "a\n");
+    assert_eq!(fixture.node("each --inherit-env=false --shell sh echo ::: a"), "a\n");
 }
 
 #[test]

@@ -6,32 +6,45 @@ use crate::lab::{LOCAL, invited, lab};
 use crate::support::account::Account;
 
 #[test]
-fn a_command_runs_only_where_its_exported_variables_are() {
+fn a_job_gets_the_terminals_variables_and_the_credentials_that_it_names() {
     let ana = lab("alpha");
-    let each = "OUT=mine node each 'echo $OUT/{} | tee -a ran' ::: a b c";
-    let output = ana.ok(&format!("! {each} 2>&1; test ! -e ran"));
-    assert_eq!(
-        output.matches("does not have $OUT, which your terminal exports; add --inherit-env, or --env OUT").count(),
-        1
-    );
-    ana.fails("DISPLAY=:0 node submit --wait --inherit-env -- sh -c 'echo $DISPLAY'", "add --env DISPLAY");
-    let output = ana.ok("OUT=mine node each 'echo ${OUT:-none}{}' ::: a b 2>&1");
-    assert!(output.contains("nonea") && output.matches("warning").count() == 1, "{output}");
+    ana.ok("echo 'echo $SEED-$A_TOKEN' > script; echo 'env | grep -c TOKEN=' > count");
+    let run = |rest: &str| format!("SEED=7 A_TOKEN=a B_TOKEN=b node {rest}");
+    assert_eq!(ana.ok(&run("each 'echo $SEED-$A_TOKEN-{}' ::: x")), "7-a-x");
+    assert_eq!(ana.ok(&run("submit --wait -- sh script")), "7-");
+    assert_eq!(ana.ok(&run("submit --wait --input script -- sh script")), "7-a");
+    assert_eq!(ana.ok(&run("submit --wait --inherit-env -- sh count")), "2");
+    assert_eq!(ana.ok(&run("submit --wait --inherit-env=false -- sh script")), "-");
+    let errors = ana.ok(&format!("! {} 2>&1", run("each 'sh count; false {}' ::: 1 2")));
+    assert_eq!(errors.matches("did not get the credentials $A_TOKEN, $B_TOKEN;").count(), 1, "{errors}");
+}
 
-    let _worker = invited(&ana, "", "--slots 1 --env OUT=theirs");
-    assert_eq!(ana.ok(&format!("{each} | sort | xargs")), "theirs/a theirs/b theirs/c");
+#[test]
+fn another_master_of_the_lab_gets_all_variables() {
+    let ana = lab("alpha");
+    let _beta = invited(&ana, "--master", &format!("{LOCAL} --name beta --has far"));
+    assert_eq!(ana.ok("N=7 A_TOKEN=a node submit --wait --needs far --workdir . -- printenv N A_TOKEN"), "7\na");
+}
+
+#[test]
+fn a_projects_job_has_only_the_path_variables_that_it_names_and_the_users_win() {
+    let ana = lab("alpha");
+    ana.ok("mkdir p; echo 'echo ${FILES:-none} ${OUTPUT:-none}' > p/script");
+    assert_eq!(ana.ok("cd p; node submit --project -- sh script"), "none none");
+    assert_eq!(ana.ok("cd p; OUTPUT=mine node submit --project -- sh script"), "none mine");
+    assert_eq!(ana.ok("cd p; OUTPUT=mine node submit --project -- sh -c 'ls $FILES; echo $OUTPUT'"), "script\nmine");
 }
 
 #[test]
 fn an_update_reruns_jobs_for_a_changed_value_but_not_for_a_new_terminal() {
     let ana = lab("alpha");
-    let update =
-        |with: &str| ana.ok(&format!("{with} node each --batch b --update --inherit-env 'echo $N' ::: a 2>&1"));
+    let update = |with: &str| ana.ok(&format!("{with} node each --batch b --update 'echo $N' ::: a 2>&1"));
     assert!(update("N=1 SSH_TTY=1").contains("1 a"));
     assert!(update("N=1 SSH_TTY=2 TMUX_PANE=3 PATH=$PATH:$PATH").contains("1 kept"));
     let output = update("N=2");
     assert!(output.contains("changed: $N\n") && output.contains("2 a"), "{output}");
-    assert_eq!(ana.ok("N=1 node submit --wait --inherit-env --env N=3 -- printenv N"), "3");
+    assert!(!update("N=2 OTHER_TOKEN=unnamed").contains("changed"));
+    assert_eq!(ana.ok("N=1 node submit --wait --env N=3 -- printenv N"), "3");
 
     let job =
         ana.ok("node queue set q --limit 0 >&2; mkdir v; VIRTUAL_ENV=~/v node submit --queue q --inherit-env -- true");
@@ -44,7 +57,7 @@ fn a_job_fails_only_if_it_starts_a_program_that_its_worker_lacks() {
     let ana = lab("alpha");
     ana.ok("node queue set q --limit 0; mkdir own; printf '#!/bin/sh\\necho mine' >own/sort; chmod +x own/sort");
     let submit = |line: &str| {
-        let job = ana.ok(&format!("PATH=~/own:$PATH node submit --queue q --inherit-env -- sh -c '{line}'"));
+        let job = ana.ok(&format!("PATH=~/own:$PATH node submit --queue q -- sh -c '{line}'"));
         format!("node job show --wait {}", job.split(' ').next().unwrap())
     };
     let hidden = submit("echo theirs | nice sort | cat");
@@ -63,9 +76,10 @@ fn the_workers_of_a_lab_have_the_locale_of_their_master_unless_somebody_chooses(
     let seen = |options: &str| {
         ana.ok(&format!("TZ=EST5 node submit --wait {options} -- sh -c 'echo $(date +%Z; printf é | wc -m)'"))
     };
-    assert_eq!(seen("--needs other"), "JST 1");
-    assert_eq!(seen("--needs other --env TZ=UTC0 --env LANG=C"), "UTC 2");
-    assert_eq!(seen("--needs chosen"), "CET 2");
+    assert_eq!(seen("--inherit-env=false --needs other"), "JST 1");
+    assert_eq!(seen("--inherit-env=false --needs other --env TZ=UTC0 --env LANG=C"), "UTC 2");
+    assert_eq!(seen("--inherit-env=false --needs chosen"), "CET 2");
+    assert_eq!(seen("--needs chosen"), "EST 2");
     assert_eq!(seen("--needs chosen --inherit-env"), "EST 2");
 }
 
@@ -79,9 +93,13 @@ fn a_secret_is_stored_only_on_request_and_only_as_long_as_its_jobs() {
     let grep = "grep -e hunter2hunter2 -e aHVudGVyMmh1bnRl -e dW50ZXIyaHVudGVy -e bnRlcjJodW50ZXIy";
     let holders = |account: &Account| account.ok(&format!("{grep} -rl .local || true"));
     let each = "KEY=hunter2hunter2 NODE_NEIGHBOURS=1 node each --workdir .";
-    ana.fails(&format!("{each} 'echo $KEY' ::: 1"), "$KEY");
     ana.ok(&format!("{each} 'env; sleep 0.2; :' ::: 1..6"));
     assert_eq!(holders(&ana), "");
+
+    let named = ana.ok(&format!("{each} --batch named 'sleep 0.2; printenv KEY | wc -c; :' ::: 1..6 2>&1"));
+    assert!(named.contains("stay in this lab") && named.lines().filter(|line| *line == "15").count() == 6, "{named}");
+    ana.ok("node batch rm named");
+    ana.until(&format!("! {grep} -r .local"));
 
     let lengths =
         ana.ok(&format!("{each} --batch b --inherit-env 'sleep 0.2; printenv KEY | wc -c; :' ::: 1..6 | xargs"));
@@ -108,7 +126,7 @@ fn a_secret_is_stored_only_on_request_and_only_as_long_as_its_jobs() {
 fn a_copy_of_a_job_has_its_inherited_variables() {
     let ana = lab("alpha");
     let beta = invited(&ana, "--master", &format!("{LOCAL} --name beta --has late"));
-    ana.until("node submit --copies 2 -- true");
-    ana.ok("N=7 node each --batch b --detach --copies 2 --needs late --inherit-env 'echo $N' ::: a b c");
+    ana.until("node submit --copies 2 --inherit-env=false -- true");
+    ana.ok("N=7 node each --batch b --detach --copies 2 --needs late 'echo $N' ::: a b c");
     assert_eq!(beta.ok("find .local -path '*/files/*' -name '*variables*' -type f | wc -l"), "1");
 }

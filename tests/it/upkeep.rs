@@ -56,7 +56,7 @@ fn jobs_have_the_same_variables_and_umask_after_a_reboot_and_no_key_is_stored() 
     let ana = Account::new();
     ana.ok("touch crontab; umask 027; PYTHONPATH=/project OWN=named KEY=hush-hush node up --host 127.0.0.1 --port 0 --env OWN");
     // A call brings no umask of its own, so it has the worker's.
-    let check = r#"test "$(node submit --wait -- sh -c 'echo $PYTHONPATH $OWN $KEY')" = '/project named' &&
+    let check = r#"test "$(node submit --wait --inherit-env=false -- sh -c 'echo $PYTHONPATH $OWN $KEY')" = '/project named' &&
         node call shell.run '{"line":"umask"}' | grep -q 0027"#;
     ana.ok(check);
     signal_all(&ana, "KILL");

@@ -178,6 +178,12 @@ pub(crate) fn command<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Com
     for (key, _) in std::env::vars_os().filter(|(key, _)| key.to_string_lossy().starts_with("NODE_")) {
         command.env_remove(key);
     }
+    // A failed job would name the credentials of whoever runs the tests.
+    for (key, value) in std::env::vars_os() {
+        if mutirao_conventions::variables::is_credential(&key.to_string_lossy(), &value.to_string_lossy()) {
+            command.env_remove(key);
+        }
+    }
     command.env("NODE_LOG_LEVEL", "debug").envs([IGNORE_LOAD]);
     command.envs(PATH_BEFORE_SHIMS.as_ref().map(|path| ("PATH", path)));
     command

@@ -27,7 +27,7 @@ pub fn parse_env(text: &str) -> Result<(String, String), InvalidInput> {
         (name, _) => match std::env::var(name) {
             Ok(value) => Ok((name.to_owned(), value)),
             Err(_) if std::env::var_os(format!("BASH_FUNC_{name}%%")).is_some() => {
-                Err("this name is a shell function, not a variable; use --inherit-env instead".into())
+                Err("this name is a shell function, not a variable; jobs get exported functions without --env".into())
             }
             Err(std::env::VarError::NotPresent) => {
                 Err("this variable is not set; export it, or write NAME=VALUE".into())

@@ -191,7 +191,7 @@ fn report(home: &LabHome, machine: &MachineConfig, survival: &str, inherits_vari
     let differing = variables::differing(machine).join(", ");
     if !differing.is_empty() {
         eprintln!(
-            "note: this terminal has a different {differing}, but jobs keep the saved values; --env NAME updates \
+            "note: this terminal has a different {differing}, but workers keep the saved values; --env NAME updates \
              one"
         );
     }
@@ -218,7 +218,7 @@ fn report(home: &LabHome, machine: &MachineConfig, survival: &str, inherits_vari
         text += &format!("variables  jobs get {names}; --env NAME adds one\n");
         text += "           without systemd, also this terminal's other variables, until a reboot or --unset env\n";
     } else {
-        text += &format!("variables  jobs get only {names}; --env NAME adds one\n");
+        text += &format!("variables  workers keep only {names}; --env NAME adds one\n");
     }
     if in_allocations.is_some() {
         let modules = slurm::loaded_modules(machine);

@@ -221,10 +221,25 @@ fn a_guest_and_its_setup_have_the_time_zone_and_the_locale_of_their_master() {
 
     let line = "date -d @0 +%H; printf ação | wc -m";
     fs::write(fixture.path("line"), format!("exec >made; {line}")).unwrap();
-    assert_eq!(fixture.guest("", line), "21\n4\n");
-    assert_eq!(fixture.guest("--input line --setup sh<line", "cat made"), "21\n4\n");
-    assert_eq!(fixture.guest("--env TZ=UTC --env LANG=C", line), "00\n6\n");
-    assert_eq!(fixture.own(line), "09\n6\n");
+    assert_eq!(fixture.guest("--inherit-env=false", line), "21\n4\n");
+    assert_eq!(fixture.guest("--inherit-env=false --input line --setup sh<line", "cat made"), "21\n4\n");
+    assert_eq!(fixture.guest("--inherit-env=false --env TZ=UTC --env LANG=C", line), "00\n6\n");
+    let mut own = fixture.submit(&fixture.lender, "--secret-file secret --inherit-env=false", line);
+    assert_eq!(succeeds(&mut own), "09\n6\n");
+    // By default, the terminal's settings take the place of the master's.
+    assert_eq!(
+        succeeds(fixture.submit(&fixture.borrower, "", line).envs([("TZ", "EST5"), ("LC_ALL", "C")])),
+        "19\n6\n"
+    );
+}
+
+#[test]
+#[ignore = "needs Landlock and python3: .ci/run ignored"]
+fn a_guest_gets_only_named_variables_and_the_settings_of_libraries() {
+    let fixture = SandboxFixture::start("namespaces", "newest", "");
+    let mut submit = fixture.submit(&fixture.borrower, "", "echo $SEED; env | grep -o 'marked.*'");
+    submit.envs([("SEED", "7"), ("OTHER", "marked-1"), ("A_TOKEN", "marked-2"), ("MPLBACKEND", "marked-3")]);
+    assert_eq!(succeeds(&mut submit), "7\nmarked-3\n");
 }
 
 #[test]
@@ -402,10 +417,10 @@ signal.pthread_sigmask(signal.SIG_BLOCK, [14]); os.listdir()'"
     }
 }
 
-/// Gives the borrower a worker with these variables, which stays busy until the file `gate` exists.
-fn busy_home_worker(fixture: &SandboxFixture, variables: &[(&str, &str)]) -> TestProcess {
+/// Gives the borrower a worker that stays busy until the file `gate` exists.
+fn busy_home_worker(fixture: &SandboxFixture) -> TestProcess {
     let mut own = worker_command(&fixture.borrower.address(), "own", &["--allow-exec", "--slots", "1"]);
-    let worker = TestProcess::spawn(own.envs(variables.iter().copied()));
+    let worker = TestProcess::spawn(&mut own);
     let gate = format!("until test -e {}; do sleep 0.02; done", fixture.path("gate"));
     succeeds(fixture.borrower.node.command("submit --local shell.run").args(["--", "sh", "-c", &gate]));
     fixture.borrower.wait_worker("own", "BUSY");
@@ -424,7 +439,7 @@ fn wait_for_reason(master: &TestMaster, job: &str, parts: &[&str]) {
 fn a_denied_guest_goes_home_without_running_to_its_end() {
     let fixture = SandboxFixture::start("namespaces", "newest", "");
     let home = &fixture.borrower;
-    let _worker = busy_home_worker(&fixture, &[]);
+    let _worker = busy_home_worker(&fixture);
     // A connection to a port on which the command listens later is no reason.
     let waits = "python3 -c 'import socket, time; socket.socket().connect_ex((\"127.0.0.1\", 5432)); time.sleep(0.6); \
         socket.create_server((\"127.0.0.1\", 5432))'; echo $JOB_CONFINED";
@@ -469,10 +484,9 @@ fn a_denial_is_named_whatever_becomes_of_a_guest_that_cannot_be_rerun() {
 
 #[test]
 #[ignore = "needs Landlock and python3: .ci/run ignored"]
-fn a_guest_is_warned_only_about_settings_that_its_own_lab_has() {
+fn a_guest_is_warned_only_about_settings_that_its_user_has() {
     for mode in MODES {
         let fixture = SandboxFixture::start(mode, "newest", "");
-        let _worker = busy_home_worker(&fixture, &[("GENOME", "hg38")]);
         for file in [".config/tool.conf", ".cache/tool", ".unread"] {
             let path = fixture.home.path().join("user").join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -485,7 +499,6 @@ fn a_guest_is_warned_only_about_settings_that_its_own_lab_has() {
         // Without namespaces, the sandbox does not see a mere test for a file.
         let look = if mode == "plain" { "cat ~/.config/tool.conf 2>&-" } else { "test -f ~/.config/tool.conf" };
         assert!(errors_of(look).contains("~/.config/tool.conf"), "{mode}");
-        assert!(errors_of("echo ${GENOME:-hg19}").contains("$GENOME"), "{mode}");
         let errors = errors_of("cat ~/.cache/tool ~/.other 2>&-; mkdir -p ~/.config/new; echo $UNKNOWN; python3 -c 0");
         assert!(!errors.contains("warning"), "{mode}: {errors}");
     }

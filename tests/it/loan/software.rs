@@ -45,7 +45,7 @@ impl TrustedNeighbours {
     /// Runs four jobs that block until the client has printed all of `notes`. Returns their output.
     fn each_until_notes(&self, options: &str, notes: &[&str]) -> String {
         let log = self.dir.path().join("log");
-        let mut each = self.home.node.command(&format!("each --neighbours {options}"));
+        let mut each = self.home.node.command(&format!("each --neighbours --inherit-env=false {options}"));
         let condition =
             Vec::from_iter(notes.iter().map(|note| format!("grep -q '{note}' {}", log.display()))).join(" && ");
         let line = format!("until {condition}; do sleep 0.1; done; python3 | head -1; : {{}}");

@@ -21,7 +21,8 @@ fn a_solved_list_is_kept_shown_and_compared_until_the_user_asks_for_another() {
         node.env("CONDARC", path("rc.yml")).env("NODE_TO", master.address()).current_dir(&home);
         node
     };
-    let update = |more: &str| node(&format!("submit --batch b --update --conda env.yml {more}-- greet"));
+    let update =
+        |more: &str| node(&format!("submit --inherit-env=false --batch b --update --conda env.yml {more}-- greet"));
     let says = |code, command: &mut Command, expected: &str| {
         let (out, err) = exits(code, command);
         assert!(err.contains(expected), "{err}");

@@ -141,10 +141,17 @@ impl ShellService {
             _ => None,
         };
         if let Some(installed) = conda::installed(context) {
+            let has_inherited = |name: &str| inherited.as_ref().is_some_and(|variables| variables.0.contains_key(name));
+            if has_inherited("FILES")
+                && let Some(files) = context.files()
+            {
+                command.env(conda::activation::FILES_COPY, &files.dir);
+            }
             conda::activation::apply(
                 &installed.dir,
                 &mut command,
                 sandbox_dirs.as_mut().map(|sandbox_dirs| &mut sandbox_dirs.spec),
+                &|name| spec.inherited.is_none() && has_inherited(name) && !spec.env.contains_key(name),
             )
             .map_err(|error| Failure::broken(format!("cannot activate the job's environment: {error}")))?;
         }

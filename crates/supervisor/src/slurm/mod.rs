@@ -219,7 +219,7 @@ pub fn capture_modules(machine: &mut MachineConfig, replace: bool) -> Option<Str
     error.map(|error| {
         format!(
             "warning: {error}. Jobs get the modules' search paths, such as PATH, but not their other variables, \
-             unless you submit with --inherit-env"
+             unless the modules are loaded where you submit"
         )
     })
 }

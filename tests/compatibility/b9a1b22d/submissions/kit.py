@@ -102,6 +102,17 @@ post() {{
 results() {{ mutirao batch show --wait "$BATCH" >/dev/null && mutirao batch results "$BATCH"; }}
 """
 
+# The identity of a new job has a keyed digest of the terminal's variables, of which 0.4.0 passed none. Stored jobs must
+# be kept without this option.
+WITHOUT_VARIABLES = """
+mutirao() {
+    case $1 in
+    each | submit) command mutirao "$1" --inherit-env=false "${@:2}" ;;
+    *) command mutirao "$@" ;;
+    esac
+}
+"""
+
 
 @dataclass
 class Case:
@@ -229,7 +240,7 @@ def cluster(state: str, worker_has: str, cases: list[Case]) -> Iterator[None]:
     remove(BASE / "worker")
 
 
-def run(case: Case, leaves_calls: bool = False) -> list[str]:
+def run(case: Case, leaves_calls: bool = False, is_new: bool = False) -> list[str]:
     """Runs the commands in their project. Returns what they print, and their errors if they fail."""
     directory = BASE / "home" / case.name
     variables = {
@@ -242,7 +253,7 @@ def run(case: Case, leaves_calls: bool = False) -> list[str]:
     if not has_calls(case):
         # The default shell of 0.4.0 was sh, which today is that of a user without bash.
         variables["PATH"] = f"{BASE}/bin:{BASE}/without-bash"
-    script = "\n".join([PRELUDE, *case.commands])
+    script = "\n".join([PRELUDE, WITHOUT_VARIABLES if is_new else "", *case.commands])
     words = ["timeout", str(PATIENCE_SECONDS), "/bin/bash", "-eo", "pipefail", "-c", script]
     done = subprocess.run(words, cwd=directory, env=variables, input="", capture_output=True, encoding="utf-8")
     printed = [f"> {line}".rstrip() for line in done.stdout.splitlines()]
@@ -295,10 +306,10 @@ def without_call_digests(lines: list[str]) -> list[str]:
     return [re.sub(r'(?<=IDENTITY="\w{8}-)\w{32}(?=-\d)', "<digest of the call>", line) for line in lines]
 
 
-def observe(case: Case) -> list[str]:
+def observe(case: Case, is_new: bool) -> list[str]:
     """Runs a case, and returns the lines that cases.txt must have for it."""
     earlier = finished_calls(case) if has_calls(case) else set()
-    printed = run(case)
+    printed = run(case, is_new=is_new)
     jobs = []
     for job in jobs_of(case):
         if job["JOB_ID"] in earlier:
@@ -309,9 +320,9 @@ def observe(case: Case) -> list[str]:
     return printed + [line for job in sorted(jobs) for line in job]
 
 
-def observe_all(cases: list[Case]) -> list[list[str]]:
+def observe_all(cases: list[Case], is_new: bool = False) -> list[list[str]]:
     with ThreadPoolExecutor(4) as pool:
-        return list(pool.map(observe, cases))
+        return list(pool.map(lambda case: observe(case, is_new), cases))
 
 
 def attempts_of(case: Case) -> dict[str, int]:
@@ -410,7 +421,7 @@ def check(cases: list[Case]) -> int:
     attempts = json.loads((BASE / "attempts.json").read_text())
     faults = 0
     with cluster("new", "licence=2,later", cases):
-        for case, lines in zip(cases, observe_all(cases), strict=True):
+        for case, lines in zip(cases, observe_all(cases, is_new=True), strict=True):
             faults += not holds(f"{case.name} submits the same jobs", *without_default_directory(case, lines))
     stored = [case for case in cases if case.stored]
     with cluster("stored", "licence=2,later", stored):

@@ -27,7 +27,7 @@ const OWNER_PREFIXES: &str = "PYTHON R_ CONDA_ MAMBA_ VIRTUAL_ENV PERL5 PERLLIB 
 const SEARCH_PATHS: [&str; 6] = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "R_LIBS", "PERL5LIB", "CLASSPATH"];
 
 /// A copy of `FILES` for the hooks of editable packages. Scripts and Makefiles often use that name for other things.
-const FILES_COPY: &str = "MUTIRAO_FILES";
+pub(in crate::shell) const FILES_COPY: &str = "MUTIRAO_FILES";
 
 /// What stands for the root of the job's project in the variables of a bundle.
 fn root_placeholder() -> String {
@@ -80,15 +80,21 @@ fn explicit_value(command: &Command, name: &str) -> Option<OsString> {
     command.get_envs().find(|(other, _)| *other == name)?.1.map(OsStr::to_owned)
 }
 
-/// Activates the environment installed in `dir` for a command.
-pub(in crate::shell) fn apply(dir: &Path, command: &mut Command, sandbox: Option<&mut SandboxSpec>) -> io::Result<()> {
+/// Activates the environment installed in `dir` for a command. As in a terminal, its variables replace those that the
+/// command has only inherited, for which `is_inherited` is true.
+pub(in crate::shell) fn apply(
+    dir: &Path,
+    command: &mut Command,
+    sandbox: Option<&mut SandboxSpec>,
+    is_inherited: &dyn Fn(&str) -> bool,
+) -> io::Result<()> {
     let dir = crate::real_dir(dir)?;
     let default_path = sandbox.as_deref().map_or_else(|| env::var_os("PATH"), SandboxSpec::search_path);
     set_unless_given(command, "PATH", default_path.unwrap_or_else(|| "/usr/bin:/bin".into()));
     let install_home = dir.join("home").display().to_string();
     let home = explicit_value(command, "HOME").or_else(|| env::var_os("HOME")).unwrap_or_default();
     let temporary = explicit_value(command, "TMPDIR").unwrap_or_else(|| env::temp_dir().into());
-    let files = explicit_value(command, "FILES");
+    let files = explicit_value(command, FILES_COPY).or_else(|| explicit_value(command, "FILES"));
     command.envs(files.iter().map(|files| (FILES_COPY, files)));
     let root = explicit_value(command, ROOT_VARIABLE).or(files).unwrap_or_default();
     for (name, value) in read(&dir)? {
@@ -97,6 +103,7 @@ pub(in crate::shell) fn apply(dir: &Path, command: &mut Command, sandbox: Option
         let value = OsString::from(value.replace(&install_home, &home.to_string_lossy()));
         match explicit_value(command, &name) {
             Some(own) if SEARCH_PATHS.contains(&&*name) => _ = command.env(name, [value, own].join(OsStr::new(":"))),
+            Some(_) if is_inherited(&name) => _ = command.env(name, value),
             _ => set_unless_given(command, &name, value),
         }
     }
@@ -134,8 +141,8 @@ mod tests {
         ];
         fs::write(&record, parts.join("\0")).unwrap();
         let mut command = Command::new("true");
-        apply(&dir, command.envs([("A", "job"), ("PATH", "/job"), ("HOME", "/ana"), (ROOT_VARIABLE, "/p")]), None)
-            .unwrap();
+        command.envs([("A", "job"), ("b", "terminal"), ("PATH", "/job"), ("HOME", "/ana"), (ROOT_VARIABLE, "/p")]);
+        apply(&dir, &mut command, None, &|name| name == "b").unwrap();
         let values = ["A", "b", "PATH", "CACHE"].map(|name| explicit_value(&command, name).unwrap());
         assert_eq!(values, ["job", "2", "/p/bin:/env/bin:/job", "/ana/cache"]);
 
