@@ -1,5 +1,5 @@
 //! Suggests `--project` when the error output of a command shows that it cannot reach the user's files or
-//! packages, and `--shell sh` when its worker has no bash.
+//! packages.
 
 use std::path::Path;
 
@@ -14,9 +14,6 @@ use mutirao_wire::{Json, Stream};
 /// Error messages for a missing file. The first comes from the C library, via Python, R and most shells, and the second
 /// from dash.
 const NO_SUCH_FILE: [&str; 2] = ["No such file or directory", "Directory nonexistent"];
-
-/// What a worker reports if bash is not on its `PATH`. For a setup, the name is in quotes.
-const NO_BASH: &str = "bash cannot be started: No such file";
 
 const QUOTES: &str = "'\"‘’:";
 
@@ -47,9 +44,6 @@ pub fn unsent_note(
     let (errors, _) = result.and_then(|result| command_result::stream_tail(result, Stream::Err)).unwrap_or_default();
     let error_text = format!("{}\n{}", String::from_utf8_lossy(&errors), reason.unwrap_or_default());
     let show = |path: &str| quoted(printable(path).as_bytes());
-    if reason.is_some_and(|reason| reason.replace('"', "").contains(NO_BASH)) {
-        return Some("note: a worker has no bash; install it there, or add --shell sh".to_owned());
-    }
     if let Some(module) = missing_module(&error_text) {
         let remedy = match project {
             None => "--project sends your modules and the packages of your project's environment",
@@ -154,14 +148,6 @@ fn missing_directory(error_text: &str, exists: impl Fn(&Path) -> bool) -> Option
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_worker_without_bash_is_told_from_a_missing_file() {
-        for program in ["bash", "the setup has failed: \"bash\""] {
-            let reason = format!("{program} cannot be started: No such file or directory (os error 2)");
-            assert!(unsent_note(None, Some(&reason), &[], None).unwrap().contains("--shell sh"), "{reason}");
-        }
-    }
 
     #[test]
     fn a_directory_that_a_job_cannot_write_to_is_named() {

@@ -102,8 +102,6 @@ pub(crate) fn background_command(
     }
     let log = open_append(&home.path("log"))?;
     command.env_remove(supervised::SUPERVISED_VARIABLE);
-    // With these, the bash of each job would take itself for a remote shell, and read `~/.bashrc`.
-    command.env_remove("SSH_CLIENT").env_remove("SSH2_CLIENT");
     command.current_dir(env::home_dir().filter(|dir| dir.is_dir()).unwrap_or_else(env::temp_dir));
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     Ok(command)

@@ -449,6 +449,12 @@ fn hand_back(error: &io::Error, context: &Context) -> Failure {
     Failure::broken(limits::explain_exhaustion(error))
 }
 
+/// What to append to the error if the default shell is missing on this worker.
+fn advice_without_bash(program: &std::ffi::OsStr, error: &io::Error) -> &'static str {
+    let is_missing = program == "bash" && error.kind() == io::ErrorKind::NotFound;
+    if is_missing { "; install it on the worker, or add --shell sh" } else { "" }
+}
+
 fn start_failure(program: &str, error: &io::Error, is_sandboxed: bool, context: &Context) -> Failure {
     if let Some(why) = ViewError::of(error) {
         return project::view_failure(why, context);
@@ -460,7 +466,7 @@ fn start_failure(program: &str, error: &io::Error, is_sandboxed: bool, context: 
         // Skip the detailed explanation, which could quote a file that the sandboxed command may not read.
         true => format!("{program} cannot be started: {error}"),
         false => explain_start_error(Path::new(program), error),
-    };
+    } + advice_without_bash(program.as_ref(), error);
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput => {
             Failure::refused(detail)

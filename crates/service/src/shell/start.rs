@@ -163,6 +163,12 @@ impl ShellService {
             // Otherwise Python's buffered output would be lost silently when the command is stopped.
             set_unless_given(&mut command, "PYTHONUNBUFFERED", "1");
         }
+        // With these from the worker's login, bash would take itself for a remote shell, and read `~/.bashrc`.
+        for name in ["SSH_CLIENT", "SSH2_CLIENT"] {
+            if !spec.env.contains_key(name) && std::env::var_os(name).is_some() {
+                command.env_remove(name);
+            }
+        }
         set_pwd(&mut command);
         project::offer_view_builder(&mut command, spec, sandbox_dirs.is_some(), context);
         // Set this last and unconditionally, so that neither the job nor its conda environment can override it.

@@ -213,7 +213,11 @@ impl ShellService {
         let mut outputs = OutputCollector::for_setup(context);
         let end = execute(&prepared, None, None, &mut outputs);
         let end = end.map_err(|error| {
-            setup_failure(format!("{:?} cannot be started: {error}", prepared.command.get_program()))
+            let program = prepared.command.get_program();
+            setup_failure(format!(
+                "{program:?} cannot be started: {error}{}",
+                super::advice_without_bash(program, &error)
+            ))
         })?;
         let status = end.status.filter(|_| !end.stopped);
         let oom = super::overuse::oom_reason(&end, prepared.sandbox());
