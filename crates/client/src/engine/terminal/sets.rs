@@ -41,7 +41,7 @@ impl VariableSets {
         let known = self.sets.iter().rposition(|set| set.selection == selection);
         if known.is_none() {
             self.sets.push(VariableSet {
-                name: ServiceName::new(nonce()[..24].to_owned()).expect("it has only letters and digits"),
+                name: ServiceName::new(&nonce()[..24]).expect("it has only letters and digits"),
                 key: format!("{}-{}", selection.digest, &nonce()[..24]),
                 variables: inherited.contents(&selection),
                 selection,
