@@ -36,6 +36,9 @@ _ONLY_WORDS = re.sub(rb"\W", b" ", bytes(range(256)))
 # Jupyter and pytest describe their sessions in these, and a worker the process of a call.
 _OF_SESSION = re.compile(r"JPY_.*|PYTEST_CURRENT_TEST|RESIDENT_(DIR|KIT|FRAMES|GUEST|DEADLINE_MS)")
 
+# These tell this Python where its modules are. `_imports` gives a call the directories that its worker can use.
+_OF_THIS_PYTHON = ("PYTHONPATH", "PYTHONHOME", "PYTHONPYCACHEPREFIX")
+
 # A program that makes an executor for each step hears each note once.
 _told: set[str] = set()
 
@@ -72,7 +75,7 @@ class Variables:
         if is_stored or updated_batch:
             mode = "ALL" if has_all else "DEFAULT"
             self._request = {"MODE": mode, "HAS_CONDA": has_conda, "BATCH": updated_batch, "STORE": is_stored}
-            self._given = () if has_all else given
+            self._given = () if has_all else {*given, *_OF_THIS_PYTHON}
             self._wants_neighbours = wants_neighbours and is_stored
 
     def refresh(self, pickles: Iterable[bytes | str], kit: Kit, files: Files | None) -> Future[Fields] | None:
