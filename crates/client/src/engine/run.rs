@@ -23,9 +23,10 @@ use crate::batches::{BatchSummary, BatchUpdate, JobIdentity, OpenBatches, Update
 use crate::connection::Connection;
 use crate::files::amend::CheckpointInheritance;
 use crate::files::compiled::{WorkerPlatforms, restrict};
+use crate::files::hold::FileSetHold;
 use crate::files::inputs::InputFiles;
 use crate::files::private::PrivacyGuard;
-use crate::files::upload::{FileSetHold, SharedInputs};
+use crate::files::upload::SharedInputs;
 
 /// A job as the caller supplies it, before the engine completes and submits it.
 pub struct JobDraft {

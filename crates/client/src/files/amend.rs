@@ -10,9 +10,10 @@ use mutirao_files::link::{InputAmendment, LinkPool, LinkRequest, TransferPeer};
 use mutirao_files::{Object, listing};
 use mutirao_wire::{JobId, JobOptions, JobRecord, JobStatus, RetryRequest, ServiceName, quote};
 
+use super::hold::FileSetHold;
 use super::inputs::{Exclusions, InputFiles, InputNaming, name_of};
 use super::private::PrivacyGuard;
-use super::upload::{FileSetHold, SharedInputs};
+use super::upload::SharedInputs;
 use super::{note, open_link, transfer_error};
 use crate::connection::Connection;
 

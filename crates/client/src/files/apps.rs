@@ -8,8 +8,8 @@ use mutirao_files::sets::{FolderKind, PackedTree};
 use mutirao_wire::files::{APP_SET_PREFIX, archive_name};
 use mutirao_wire::{Address, Body, MembersAnswer, Status};
 
+use super::hold::FileSetHold;
 use super::inputs::{Exclusions, InputFiles, InputNaming};
-use super::upload::FileSetHold;
 use super::{note, remote, with_progress};
 use crate::connection::Connection;
 use crate::question::{CONSENSUS_TIMEOUT, question};
@@ -65,7 +65,7 @@ impl AppArchive {
         let master = master.pinned_to(address);
         let remote = remote(&master, format!("/files/{}", self.set));
         remote.hold(true)?;
-        let hold = FileSetHold { remote, _renewing: None };
+        let hold = FileSetHold::brief(remote);
         let name = archive_name(1);
         let bytes = self.file.metadata()?.len();
         with_progress(&hold.remote, &name, bytes).upload_missing(

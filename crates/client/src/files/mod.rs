@@ -24,6 +24,7 @@ pub(crate) mod compiled;
 pub mod datasets;
 pub mod edits;
 mod guests;
+pub mod hold;
 pub mod incidental;
 pub mod inputs;
 pub(crate) mod journal;

@@ -15,20 +15,16 @@ use std::io::{self, ErrorKind};
 use std::thread;
 use std::time::Duration;
 
-use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use mutirao_auth::nonce;
-use mutirao_files::sets::RemoteFolder;
 use mutirao_files::{MAX_ENTRIES, Object, TreeNode, TreePath, listing, refused};
 use mutirao_wire::files::{JOB_SET_SUFFIX_LEN, STDIN_FILE};
 use mutirao_wire::{JobOptions, ServiceName};
 
+use super::hold::FileSetHold;
 use super::inputs::InputFiles;
 use super::uploader::{InputUploader, NewSet, hex_digest, single_use_name};
-use super::{PROGRESS_THRESHOLD, note, remote_set};
+use super::{PROGRESS_THRESHOLD, note};
 use crate::connection::Connection;
-
-/// How often the hold on a file set is renewed. The master lets a hold expire after 24 hours.
-const HOLD_RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The delay before retrying a master whose storage was full.
 const DISK_FULL_DELAY: Duration = Duration::from_secs(1);
@@ -36,44 +32,6 @@ const DISK_FULL_DELAY: Duration = Duration::from_secs(1);
 /// The length of the name of a file set that many jobs share. Adding [`JOB_SET_SUFFIX_LEN`] characters and a user name
 /// gives the longest name that a set may have.
 const SHARED_SET_NAME_LEN: usize = 18;
-
-/// Keeps a set on its master even while no job uses it, until this is dropped. If the command is killed, the master
-/// keeps the set for 24 hours.
-#[must_use = "the set may be deleted between two jobs once this is dropped"]
-pub struct FileSetHold {
-    pub(super) remote: RemoteFolder,
-    /// Dropping this ends the thread that renews the hold, if there is one.
-    pub(super) _renewing: Option<Sender<()>>,
-}
-
-impl FileSetHold {
-    /// Holds a set that the master has.
-    pub(crate) fn take(master: &Connection, set: &str) -> io::Result<FileSetHold> {
-        remote_set(master, set).hold(true)?;
-        FileSetHold::renew(master, set)
-    }
-
-    /// Starts a thread that renews an existing hold until the result is dropped.
-    fn renew(master: &Connection, set: &str) -> io::Result<FileSetHold> {
-        let holder = remote_set(master, set);
-        let (renewing, ended) = bounded(0);
-        let hold = FileSetHold { remote: holder.clone(), _renewing: Some(renewing) };
-        thread::Builder::new().spawn(move || {
-            while ended.recv_timeout(HOLD_RENEWAL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let _: io::Result<()> = holder.hold(true);
-            }
-        })?;
-        Ok(hold)
-    }
-}
-
-impl Drop for FileSetHold {
-    fn drop(&mut self) {
-        // Do not retry if the master is unavailable.
-        self.remote.is_known.set(false);
-        let _: io::Result<()> = self.remote.hold(false);
-    }
-}
 
 impl InputFiles {
     /// Uploads the inputs of one job, and names them in its options. `master` stays connected to the master that

@@ -26,10 +26,11 @@ use crate::engine::saving::FileLinkPools;
 use crate::engine::terminal::VariableSets;
 use crate::files::RELAYED_NOTES;
 use crate::files::amend::{CheckpointInheritance, OwnInputs, has_checkpoint};
+use crate::files::hold::FileSetHold;
 use crate::files::inputs::{Exclusions, InputFiles, InputNaming};
 use crate::files::outputs::JobOutputs;
 use crate::files::private::PrivacyGuard;
-use crate::files::upload::{FileSetHold, SharedInputs};
+use crate::files::upload::SharedInputs;
 use crate::user_files::UserFiles;
 
 /// The maximum number of attempts for a transfer. Each retry waits until a master is available.

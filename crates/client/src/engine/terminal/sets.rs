@@ -13,8 +13,8 @@ use mutirao_wire::{Address, ServiceName};
 
 use super::inherited::{InheritedEnv, Selection};
 use crate::connection::Connection;
+use crate::files::hold::FileSetHold;
 use crate::files::open_link;
-use crate::files::upload::FileSetHold;
 
 /// The variables of one [`Selection`].
 pub(crate) struct VariableSet {
