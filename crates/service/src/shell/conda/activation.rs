@@ -103,8 +103,9 @@ pub(in crate::shell) fn apply(
         let value = OsString::from(value.replace(&install_home, &home.to_string_lossy()));
         match explicit_value(command, &name) {
             Some(own) if SEARCH_PATHS.contains(&&*name) => _ = command.env(name, [value, own].join(OsStr::new(":"))),
-            Some(_) if is_inherited(&name) => _ = command.env(name, value),
-            _ => set_unless_given(command, &name, value),
+            Some(_) if !is_inherited(&name) => {}
+            // That includes a variable that was removed because the submitter's terminal lacks it.
+            _ => _ = command.env(name, value),
         }
     }
     if let Some(sandbox) = sandbox {
