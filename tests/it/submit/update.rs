@@ -15,21 +15,18 @@ use crate::support::wait_until;
 fn an_update_says_what_changes_and_a_dry_run_only_says_it() {
     let fixture = CliFixture::new(&[]);
     let _worker = fixture.worker("2");
-    let line = "each --batch b --output-dir out 'echo {}; test {} != 2'";
-    fixture.exits(1, line, "1\n2\n3\n");
-    let (plan, output) = fixture.exits(0, &format!("{line} --update --dry-run"), "4\n2\n1\n");
+    let with = |options: &str| format!("each --batch b --output-dir out {options} 'echo {{}}; test {{}} != 2'");
+    fixture.exits(1, &with(""), "1\n2\n3\n");
+    let (plan, output) = fixture.exits(0, &with("--update --dry-run"), "4\n2\n1\n");
     assert_eq!(plan, "b: 1 kept, 2 to run (1 failed before, 1 new), 1 to remove\n");
     assert_contains(&output, "cannot see changes of files that are not sent");
-    fixture.exits(2, &format!("{line} --update"), "");
-    assert_contains(
-        &fixture.exits(0, &format!("{line} --update"), "4\n3\n1\n").1,
-        "2 kept, 1 to run (1 new), 1 to remove",
-    );
+    fixture.exits(2, &with("--update"), "");
+    assert_contains(&fixture.exits(0, &with("--update"), "4\n3\n1\n").1, "2 kept, 1 to run (1 new), 1 to remove");
     let table = fixture.node("batch results b --table");
     assert_eq!(String::from_iter(table.lines().skip(1).map(|row| &row[..1])), "431");
     assert_eq!(fs::read_dir(fixture.directory.path().join("out")).unwrap().count(), 3);
-    assert_contains(&fixture.exits(0, &format!("{line} --update --again"), "4\n").1, "0 kept");
-    assert_contains(&fixture.exits(0, line, "4\n").1, "already has jobs");
+    assert_contains(&fixture.exits(0, &with("--update --again"), "4\n").1, "0 kept");
+    assert_contains(&fixture.exits(0, &with(""), "4\n").1, "already has jobs");
 }
 
 #[test]

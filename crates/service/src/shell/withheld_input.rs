@@ -21,7 +21,8 @@ pub(super) fn watch<T>(context: &Context, run: impl FnOnce(File) -> io::Result<T
     let (reader, mut writer) = tree::pipe()?;
     writer.write_all(b" ")?;
     let input = File::from(OwnedFd::from(reader.try_clone()?));
-    let (reader, running) = (&reader, &context.0);
+    let reader = &reader;
+    let running = &context.0;
     let end = thread::scope(|scope| {
         let (_until_ended, ended) = mpsc::channel::<()>();
         thread::Builder::new().name("input".to_owned()).spawn_scoped(scope, move || {
