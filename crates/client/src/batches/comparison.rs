@@ -270,6 +270,12 @@ impl BatchComparison {
         self.keepable.range(same_work).any(|(.., Reverse(index))| self.existing[*index].is_some())
     }
 
+    /// Whether the job that this one would replace has the same input, command and files, and has not succeeded.
+    pub(crate) fn has_unfinished_work(&self, identity: JobIdentity) -> bool {
+        let unfinished = self.earlier_version(identity.input).filter(|job| job.status != JobStatus::Ok);
+        unfinished.and_then(JobIdentity::from_job).is_some_and(|old| old.work_key() == identity.work_key())
+    }
+
     /// The keepable jobs that differ from `new` only in their command. Empty if one matches exactly.
     pub(crate) fn with_other_command(&self, new: JobIdentity) -> Vec<&BatchJob> {
         let versions = self.keepable.range(([new.input, 0, 0], None, Reverse(usize::MAX))..);

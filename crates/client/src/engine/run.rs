@@ -10,7 +10,7 @@ use mutirao_wire::batch_control::{ControlChange, Throttle};
 use mutirao_wire::command::{CommandSpec, has_space_for_files, may_have_conda, may_have_datasets, with_terminal};
 use mutirao_wire::terminal::TerminalSnapshot;
 use mutirao_wire::text::printable;
-use mutirao_wire::{Address, BatchName, JobId, JobOptions, OPEN_PREFIX, ServiceName, Submit, is_shell};
+use mutirao_wire::{Address, BatchName, JobId, JobOptions, Json, OPEN_PREFIX, ServiceName, Submit, is_shell};
 use uuid::Uuid;
 
 use super::changes::InputChanges;
@@ -458,9 +458,9 @@ impl BatchRun {
         let content = format!("{}{content}", self.plan.content);
         // The digest of `--inherit-env` is among the parameters.
         let variables = if self.plan.inherits_all() { None } else { selection.map(|it| it.digest.as_str()) };
-        let without_variables =
-            |submit: &_, spec: &_| JobIdentity::for_command(spec, submit, options, input.as_deref(), &content);
-        let identify = |submit: &_, spec: &_| without_variables(submit, spec).with_variables(variables);
+        let identify = |submit: &_, spec: &_| {
+            JobIdentity::for_command(spec, submit, options, input.as_deref(), &content).with_variables(variables)
+        };
         let own = identify(submit, spec);
         let mut as_stored = None;
         if let Some(update) = &self.update
@@ -468,21 +468,25 @@ impl BatchRun {
         {
             let may_lack_variables = !is_update
                 || self.plan.inherited.as_ref().is_some_and(|it| self.changes.keeps_jobs_without_variables(it));
-            let find = |plain: JobIdentity| {
-                let mut versions =
-                    [plain.with_variables(variables)].into_iter().chain(may_lack_variables.then_some(plain));
-                versions.find(|identity| update.comparison.has_work(*identity))
+            let is_stored = |identity: &JobIdentity| {
+                update.comparison.has_work(*identity)
+                    || options.checkpoint.is_some() && update.comparison.has_unfinished_work(*identity)
+            };
+            let find = |params: &Json| {
+                let without_dir = self.plan.has_default_dir.then(|| without_default_dir(params));
+                [params.clone()].into_iter().chain(without_dir).find_map(|params| {
+                    let earlier = Submit { params, ..submit.clone() };
+                    let earlier_spec = CommandSpec::parse(&earlier.params);
+                    let plain = JobIdentity::for_command(&earlier_spec, &earlier, options, input.as_deref(), &content);
+                    let versions = [plain.with_variables(variables)];
+                    versions.into_iter().chain(may_lack_variables.then_some(plain)).find(is_stored)
+                })
             };
             let bash = self.plan.default_bash;
-            let find_in_sh = || {
-                let earlier = Submit { params: bash.params_in_sh(&submit.params), ..submit.clone() };
-                let earlier_spec = CommandSpec::parse(&earlier.params);
-                find(JobIdentity::for_command(&earlier_spec, &earlier, options, input.as_deref(), &content))
-            };
-            as_stored = find(without_variables(submit, spec));
+            as_stored = find(&submit.params);
             if as_stored.is_none()
                 && bash != DefaultBash::default()
-                && let Some(identity) = find_in_sh()
+                && let Some(identity) = find(&bash.params_in_sh(&submit.params))
             {
                 let is_private = spec.dir.is_none() && (shared.is_some() || files.is_some() || options.after.is_some());
                 if bash.changes_nothing(spec) {
@@ -534,4 +538,11 @@ impl BatchRun {
         }
         Ok(report)
     }
+}
+
+/// The parameters with which releases up to 0.7.0 stored a job of `submit` that names the current directory today.
+fn without_default_dir(params: &Json) -> Json {
+    let mut spec = CommandSpec::parse(params);
+    spec.dir = spec.conda.is_some().then(|| ".".to_owned());
+    spec.to_params()
 }
