@@ -56,7 +56,7 @@ pub const SHARED_SLURM_ID: &str = "gives all its jobs the same $SLURM_JOB_ID, be
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
 pub struct TerminalSnapshot {
-    /// Makes the worker fetch the job's variables from its master: a keyed digest of their values, a dash, and a random
+    /// Makes the worker fetch the job's variables from its master: a keyed digest of their values, a dash, and a secret
     /// word. A worker reuses the variables for jobs with the same text, so no listing may show it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub variables: Option<String>,

@@ -21,6 +21,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::{env, fs};
 
+use data_encoding::HEXLOWER;
 use mutirao_auth::nonce;
 use mutirao_conventions::variables::{
     ACTIVE_ENV_VARIABLES, exported_function_name, is_credential, is_inherited, is_listed, is_portable_setting,
@@ -76,6 +77,7 @@ pub struct InheritedEnv {
     words: HashMap<Vec<u8>, Vec<String>>,
     /// The internal variables that describe the programs on the `PATH`.
     programs: OnceLock<InheritedVariables>,
+    key: hmac::Key,
 }
 
 /// What one job gets.
@@ -130,7 +132,17 @@ impl InheritedEnv {
         }
         let shell = if mode == InheritMode::All { shell_of(&variables) } else { None };
         let digest = digest_of(fingerprints.iter());
-        InheritedEnv { mode, shell, variables, fingerprints, digest, credentials, words, programs: OnceLock::new() }
+        InheritedEnv {
+            mode,
+            shell,
+            variables,
+            fingerprints,
+            digest,
+            credentials,
+            words,
+            programs: OnceLock::new(),
+            key,
+        }
     }
 
     /// Whether the terminal exports a function of this name.
@@ -166,6 +178,15 @@ impl InheritedEnv {
     /// The credentials that a job does not get.
     pub(crate) fn withheld(&self, selection: &Selection) -> Vec<String> {
         self.credentials.keys().filter(|name| !selection.named.contains(*name)).cloned().collect()
+    }
+
+    /// A word that is equal for equal [`InheritedEnv::contents`] of this account, and that nobody else can compute.
+    pub(super) fn signature(&self, contents: &InheritedVariables) -> String {
+        let mut signer = hmac::Context::with_key(&self.key);
+        for (name, value) in &contents.0 {
+            [name.as_bytes(), b"=", value.as_encoded_bytes(), b"\0"].iter().for_each(|part| signer.update(part));
+        }
+        HEXLOWER.encode(&signer.sign().as_ref()[..12])
     }
 
     /// The variables that a master stores for a job, with the internal ones.

@@ -40,10 +40,11 @@ impl VariableSets {
     pub(crate) fn add(&mut self, inherited: &InheritedEnv, selection: Selection) -> &VariableSet {
         let known = self.sets.iter().rposition(|set| set.selection == selection);
         if known.is_none() {
+            let variables = inherited.contents(&selection);
             self.sets.push(VariableSet {
                 name: ServiceName::new(&nonce()[..24]).expect("it has only letters and digits"),
-                key: format!("{}-{}", selection.digest, &nonce()[..24]),
-                variables: inherited.contents(&selection),
+                key: format!("{}-{}", selection.digest, inherited.signature(&variables)),
+                variables,
                 selection,
                 stored_on: Vec::new(),
                 held_on: Vec::new(),
