@@ -179,7 +179,8 @@ class Trial:
         self.found_old_lab()
         ids = self.workers()
         options = self.options()
-        jobs = {name: self.master.type_in(f"submit --needs {name} --workdir . -- /mnt/job {name}").split()[0] for name in WORKERS}
+        lines = {name: f"submit --needs {name} --workdir . -- /mnt/job {name}" for name in WORKERS}
+        jobs = {name: self.master.type_in(line).split()[0] for name, line in lines.items()}
         wait_until("the jobs run", lambda: all((self.root / name / "tmp/started").exists() for name in WORKERS))
         sweep = "each --needs pc 'echo {} >>/tmp/started; sleep 0.{}' ::: 1 2 3 4"
         load = f"until [ -e /mnt/signals/done ]; do {program('new')} {sweep}; done"

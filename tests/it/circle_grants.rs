@@ -14,7 +14,7 @@ fn submit(borrower: &Account, job: &str) -> String {
 
 /// Runs a command on the owner's machine, and returns the output of `mutirao job show` once it has finished.
 fn run_to_end(borrower: &Account, line: &str) -> String {
-    let job = submit(borrower, &format!("-- sh -c '{line}'"));
+    let job = submit(borrower, &format!("--workdir . -- sh -c '{line}'"));
     wait_within(GUEST_DEADLINE, line, || {
         let shown = borrower.ok(&format!("node job show --json {job} || true"));
         shown.contains("STDOUT").then_some(shown)

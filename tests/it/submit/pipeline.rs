@@ -24,7 +24,9 @@ const SHARED: [&str; 3] = ["tool", "sent", "placed"];
 const PREPARE: &str = "node submit --batch prepare --update --input prepare.sh -- sh prepare.sh";
 const SWEEP: &str = "node each --batch sweep --update --after prepare --input model.sh --input {} \
     --setup 'cat tool/* >>built' --input tool --setup-input tool --dataset sent --dataset $HOME/placed \
-    --checkpoint {}.half --output-dir saved 'sh model.sh {}'";
+    --checkpoint {}.half --output-dir saved";
+/// What follows the options of [`SWEEP`].
+const MODEL: &str = "'sh model.sh {}'";
 const REPORT: &str = "node submit --batch report --update --after sweep --input merge.sh";
 
 /// The whole pipeline as a plain shell loop, which prints the report.
@@ -190,7 +192,7 @@ fn rounds() -> impl Strategy<Value = Vec<(bool, Vec<ProjectEdit>, PipelineFault)
 fn begin_sweep(user: &Account, inputs: &[&str]) -> (TestProcess, PipeWriter) {
     let (reader, mut writer) = std::io::pipe().unwrap();
     writer.write_all(lines(inputs).as_bytes()).unwrap();
-    let each = TestProcess::spawn_reading(&mut user.shell(&format!("exec {SWEEP}")), reader.into());
+    let each = TestProcess::spawn_reading(&mut user.shell(&format!("exec {SWEEP} {MODEL}")), reader.into());
     wait_until("a job", || each.stderr.lines().iter().any(|line| line.starts_with("batch sweep")));
     (each, writer)
 }
@@ -205,23 +207,25 @@ fn restart(lab: &Account, node: &str) {
 fn inject_fault(fault: PipelineFault, lab: &Account, user: &Account, project: &mut PipelineProject) {
     let changed = project.changed();
     let sweep = |options: &str, fails: bool| {
-        user.ok(&format!("{SWEEP} {options} <list || code=$?; test ${{code-0}} = {}", u8::from(fails)));
+        user.ok(&format!("{SWEEP} {options} {MODEL} <list || code=$?; test ${{code-0}} = {}", u8::from(fails)));
     };
     // A detached update does not wait to see whether its dependencies change.
     let detached = format!("node batch show prepare --wait; {}", SWEEP.replace("--output-dir saved", "--detach"));
     match fault {
         PipelineFault::None | PipelineFault::EditedReport => {}
         PipelineFault::Detach => {
-            user.ok(&format!("{detached} <list; rm -rf later; node batch results sweep --wait --output-dir later"));
+            user.ok(&format!(
+                "{detached} {MODEL} <list; rm -rf later; node batch results sweep --wait --output-dir later"
+            ));
             user.ok(&format!("cp ran ran.before; ({PLAIN_LOOP}); mv ran.before ran"));
             assert_eq!(user.ok("sort later/*/files/out"), user.ok("sort fresh/after/sweep/*/out"));
         }
         PipelineFault::Limits => {
             let count = changed.iter().filter(|name| NAMES.contains(name)).count();
-            user.ok(&format!("touch held; {detached} --job-timeout 500 --memory 100M --priority 3 <list"));
+            user.ok(&format!("touch held; {detached} --job-timeout 500 --memory 100M --priority 3 {MODEL} <list"));
             user.until(&format!("test $(ls | grep -c ^waiting-) = {}", count.min(3)));
             let raised = "--job-timeout 900 --memory 200M --priority 6";
-            let report = user.ok(&format!("{detached} {raised} <list 2>&1"));
+            let report = user.ok(&format!("{detached} {raised} {MODEL} <list 2>&1"));
             assert!(report.contains(" 0 to run"), "{report}");
             user.ok("rm held; node batch show sweep --wait; rm -f waiting-*");
         }
@@ -286,7 +290,7 @@ fn check(seed: u64) {
         if has_remark {
             user.ok(&format!("echo remark {round} >>report"));
         }
-        user.ok(&format!("{PREPARE}; {SWEEP} <list; {REPORT} --output report -- sh merge.sh"));
+        user.ok(&format!("{PREPARE}; {SWEEP} {MODEL} <list; {REPORT} --output report -- sh merge.sh"));
 
         let ran = user.ok("sort ran");
         let mut ran = Vec::from_iter(ran.lines());

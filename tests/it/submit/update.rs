@@ -132,7 +132,8 @@ fn a_dependent_learns_of_failures_and_gets_no_incomplete_output() {
             "100000 after",
         );
     }
-    let messages = fixture.exits(0, "submit --wait -- seq 10000", "").1;
+    // A streamed job without variables has no file set, in which its whole output could be kept.
+    let messages = fixture.exits(0, "submit --wait --inherit-env=false -- seq 10000", "").1;
     let cut = messages.lines().find_map(|line| line.strip_prefix("job ")).unwrap();
     assert_contains(&fixture.exits(1, &format!("submit --after {cut} --wait -- true"), "").1, "only the end");
     fixture.node("submit --batch left --after-any b --wait shell.run -- sh -c 'mkfifo pipe; date > file'");

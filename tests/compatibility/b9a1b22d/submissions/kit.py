@@ -393,7 +393,7 @@ def without_settings_digests(lines: list[str], stored: list[str]) -> list[str]:
 
 
 def without_default_directory(case: Case, found: list[str]) -> tuple[list[str], list[str]]:
-    """The stored and the found lines. A new job of `submit` names the current directory, and so has another identity."""
+    """The stored and the found lines. A new job of `submit` names the current directory, which changes its identity."""
     here = f',"dir":"{BASE}/home/{case.name}"'
     if not case.name.startswith("submit-") or not any(here in line for line in found):
         return case.expected, found
