@@ -254,7 +254,7 @@ fn a_job_in_a_lab_starts_once_through_an_outage_a_reboot_of_its_master_new_optio
     on_head("touch crontab; node up");
     on_desk(&format!("{} --has desk --slots 2", machines[0].within(|| head.invite(""))));
     let script = "echo $ATTEMPT >> ~/starts; until [ -e ~/end ]; do sleep 0.2; done; echo finished";
-    let job = on_head(&format!("node submit --needs desk -- sh -c '{script}' | cut -d ' ' -f 1"));
+    let job = on_head(&format!("node submit --needs desk --workdir . -- sh -c '{script}' | cut -d ' ' -f 1"));
     desk.until("test -s starts");
 
     machines[1].set_link(false);
