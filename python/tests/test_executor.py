@@ -425,8 +425,7 @@ def test_a_function_needs_the_rights_of_a_command_and_users_share_no_process(nod
         monkeypatch.setenv(
             "NODE_TOKEN", subprocess.run(words, check=True, capture_output=True, text=True).stdout.strip()
         )
-        # Each executor's own set of variables would keep the processes apart in any case.
-        pool = pools.enter_context(mutirao.Executor(to=master.address, inherit_env=False))
+        pool = pools.enter_context(mutirao.Executor(to=master.address))
         pool._calls.home.process_key = "the same"
         return pool.submit(lambda: (os.getpid(), Path(os.environ["SETUP_DIR"]))).result()
 

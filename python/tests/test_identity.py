@@ -27,6 +27,8 @@ def options(tmp_path, monkeypatch):
 def run(script, *arguments, seed=1):
     """Returns what the script has printed as JSON."""
     variables = {**os.environ, "PYTHONHASHSEED": str(seed)}
+    # The seed is only for the script's own interpreter. As a variable of its calls, it would count as a change.
+    script = "del __import__('os').environ['PYTHONHASHSEED']\n" + script
     return json.loads(subprocess.check_output([sys.executable, "-B", "-c", script, *arguments], env=variables))
 
 

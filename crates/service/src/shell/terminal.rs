@@ -63,8 +63,11 @@ pub(super) fn inherit(
         let advice = format!("send it with --software \"${name}\", or deactivate it");
         return Err(environment_failure(context, format!("the worker does not have your active {kind}; {advice}")));
     }
+    // A Python call runs in the worker's own interpreter, which these variables may complete.
+    let keeps_own_software = spec.resident.is_some() && spec.inherited.is_none();
     for name in INTERPRETER_VARIABLES.split(' ') {
-        if !variables.0.contains_key(name) && !spec.env.contains_key(name) && !locale::is_set_by_owner(name) {
+        let is_given = variables.0.contains_key(name) || spec.env.contains_key(name) || locale::is_set_by_owner(name);
+        if !is_given && !keeps_own_software {
             command.env_remove(name);
         }
     }

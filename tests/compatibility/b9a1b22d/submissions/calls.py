@@ -99,13 +99,18 @@ def packages():
     show(executor(update=True, packages=[wheel]).submit(tiny_value))
 
 
+def variables():
+    return {"inherit_env": False} if os.environ.get("WITHOUT_VARIABLES") else {}
+
+
 def client_submit():
     options = {"update": True, "input": ["number"], "env": {"COLOUR": "green"}, "job_timeout": 60}
-    mutirao.Client().submit("cat number; echo $COLOUR", batch=os.environ["BATCH"], **options)
+    mutirao.Client().submit("cat number; echo $COLOUR", batch=os.environ["BATCH"], **options, **variables())
 
 
 def client_each():
-    mutirao.Client().each("echo {rate}", [{"rate": 0.5}, {"rate": 2}], batch=os.environ["BATCH"], update=True)
+    rows = [{"rate": 0.5}, {"rate": 2}]
+    mutirao.Client().each("echo {rate}", rows, batch=os.environ["BATCH"], update=True, **variables())
 
 
 if __name__ == "__main__":

@@ -105,6 +105,7 @@ results() {{ mutirao batch show --wait "$BATCH" >/dev/null && mutirao batch resu
 # The identity of a new job has a keyed digest of the terminal's variables, of which 0.4.0 passed none. Stored jobs must
 # be kept without this option.
 WITHOUT_VARIABLES = """
+export WITHOUT_VARIABLES=1
 mutirao() {
     case $1 in
     each | submit) command mutirao "$1" --inherit-env=false "${@:2}" ;;
