@@ -134,7 +134,7 @@ def test_commands_send_a_neighbour_only_what_is_named(labs: Labs, program: str) 
 
 
 @pytest.mark.parametrize("files", ["input='data'", "dataset='data'", "project=True"])
-def test_calls_stay_in_the_lab_once_their_files_have_a_private_one(labs: Labs, files: str) -> None:
+def test_calls_avoid_a_neighbour_once_their_files_have_a_private_one(labs: Labs, files: str) -> None:
     write({"data/plain.txt": labs.text("plain.txt")})
     code = f"""
 import mutirao, os, time
@@ -188,7 +188,7 @@ def test_an_editable_package_reaches_a_neighbour_with_generated_but_no_private_f
     write({f"{site}/loose/__init__.py": f"# {labs.text('loose')}"})
     (site / "loose/login").symlink_to(Path("../home/.netrc").resolve())
     code = "import study; print(study.word())"
-    submit = [program, "submit", "--wait", "--software=.venv", "--", "python", "-c", code]
+    submit = [program, "submit", "--wait", "--workdir=.", "--software=.venv", "--", "python", "-c", code]
     said = run(*submit)
     assert "translated" in said and "loose/login" in said and labs.found_at_neighbour() == {"plain.txt", "loose"}
     write({".mutiraoignore": "excluded*\n!login.ini\n"})
