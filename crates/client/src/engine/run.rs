@@ -414,6 +414,7 @@ impl BatchRun {
             only_named_paths: terminal.only_named_paths,
             umask: terminal.umask,
             directory: terminal.directory,
+            pwd: terminal.pwd.clone(),
             refuses_copy: terminal.refuses_copy,
             withholds_input: terminal.withholds_input,
             ..TerminalSnapshot::default()

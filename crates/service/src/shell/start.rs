@@ -176,6 +176,7 @@ impl ShellService {
         let mut prepared =
             PreparedCommand { stubs, umask: spec.umask(), ..PreparedCommand::new(command, sandbox_dirs) };
         prepared.lacks_input = spec.terminal.as_ref().is_some_and(|terminal| terminal.withholds_input);
+        prepared.use_terminal_pwd(spec);
         prepared.path_variables = terminal::own_path_variables(spec, inherited.as_ref());
         if spec.terminal.as_ref().is_some_and(|terminal| terminal.only_named_paths) {
             prepared.remove_path_variables(spec.command.iter().chain(&spec.line));

@@ -159,6 +159,18 @@ impl PreparedCommand {
         }
     }
 
+    /// Sets `PWD` to the terminal's, if that link leads to the command's directory on this machine too. A shell resolves
+    /// `cd ..` against it. A sandboxed command could not follow the link.
+    pub(super) fn use_terminal_pwd(&mut self, spec: &CommandSpec) {
+        if let Some(pwd) = spec.terminal.as_ref().and_then(|terminal| terminal.pwd.as_ref())
+            && self.sandbox().is_none()
+            && !spec.env.contains_key("PWD")
+            && Path::new(pwd).canonicalize().is_ok_and(|dir| self.command.get_current_dir() == Some(&dir))
+        {
+            self.command.env("PWD", pwd);
+        }
+    }
+
     /// Records how the command's directory differs from the submitter's. Fails if the worker lacks a variable or a
     /// program that the job requires.
     pub(super) fn compare_with(&mut self, terminal: &TerminalSnapshot, context: &Context) -> Result<(), Failure> {

@@ -72,6 +72,9 @@ pub struct TerminalSnapshot {
     /// The client's working directory, if the command runs there.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory: Option<DirectoryId>,
+    /// The terminal's `PWD`, if it leads to the working directory through a symbolic link.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pwd: Option<String>,
     /// A random number that the jobs of one run share. A worker that has the directory on NFS refreshes its cache of the
     /// project before the first of them.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -3,9 +3,9 @@
 //! It scans the command, its setup and the scripts that they refer to, by a word-based heuristic.
 
 use std::collections::{BTreeSet, HashMap};
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{env, fs};
 
 use mutirao_conventions::variables::is_listed;
 use mutirao_files::TreePath;
@@ -41,6 +41,8 @@ pub struct TerminalSurvey {
     /// [`TerminalSnapshot::refuses_copy`].
     pub refuses_copy: bool,
     cwd: PathBuf,
+    /// The terminal's `PWD`, if it is another path to `cwd`.
+    pwd: Option<String>,
     /// The root of the project around `cwd`, once a job runs there.
     root: Option<PathBuf>,
     run: u32,
@@ -55,7 +57,9 @@ pub struct TerminalSurvey {
 impl TerminalSurvey {
     /// A survey of a terminal with this working directory.
     pub fn new(cwd: PathBuf) -> TerminalSurvey {
-        TerminalSurvey { cwd, run: checksum(mutirao_auth::nonce()), ..TerminalSurvey::default() }
+        let is_alias = |pwd: &Path| pwd.is_absolute() && pwd != cwd && pwd.canonicalize().is_ok_and(|it| it == cwd);
+        let pwd = env::var("PWD").ok().filter(|pwd| is_alias(pwd.as_ref()));
+        TerminalSurvey { cwd, pwd, run: checksum(mutirao_auth::nonce()), ..TerminalSurvey::default() }
     }
 
     /// Describes the parts of the terminal's environment that the command's worker should compare with its own.
@@ -78,6 +82,9 @@ impl TerminalSurvey {
         let mut terminal =
             TerminalSnapshot { umask: cfg!(unix).then(mutirao_os::umask), ..TerminalSnapshot::default() };
         terminal.only_named_paths = spec.project.is_some();
+        if spec.project.is_some() || spec.dir.as_ref().is_some_and(|dir| Path::new(dir) == self.cwd) {
+            terminal.pwd.clone_from(&self.pwd);
+        }
         // Have the worker compare the job's directory with the local one only if it is at or below the current
         // directory. Any other directory is assumed to be meant as a path on the worker.
         if spec.dir.as_ref().is_some_and(|dir| Path::new(dir).starts_with(&self.cwd)) {

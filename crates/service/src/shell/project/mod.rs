@@ -103,6 +103,7 @@ impl ShellService {
         }
         let mut prepared = self.prepare_command(command, method, spec, context)?;
         prepared.set_dir(&layout.start_in(layout.root()));
+        prepared.use_terminal_pwd(spec);
         layout.add_view(&mut prepared, context)?;
         Ok(prepared)
     }
