@@ -4,15 +4,17 @@
 //! The *owner* is the process that started the watchdog. A tree's *lease* is a deadline at which the tree is stopped,
 //! unless the owner extends it.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use mutirao_os::fingerprints::find_program;
 use mutirao_os::{now, set_umask, umask};
 use mutirao_primitives::time::Time;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -326,7 +328,12 @@ fn build_command(start: &StartRequest, is_process: bool) -> Command {
             shell.args(["-c", &format!(r#"umask {mask:o}; exec "$@""#), "sh"]);
             shell
         }
-        (None, _) => Command::new(words.next().map(AsRef::as_ref).unwrap_or_default()),
+        (None, _) => {
+            let name = words.next().map(AsRef::as_ref).unwrap_or_default();
+            let mut program = Command::new(find_shell(start, name).as_deref().map_or(name, Path::as_os_str));
+            program.arg0(name);
+            program
+        }
     };
     command.args(words).process_group(start.options.group.unwrap_or(0));
     for (name, value) in &start.variables {
@@ -340,6 +347,17 @@ fn build_command(start: &StartRequest, is_process: bool) -> Command {
     }
     members::mark(&mut command, &start.mark);
     command
+}
+
+/// The path of `name`, if that is a shell and the command has its own `PATH`. To search that `PATH`, the standard library
+/// would fork, which takes much longer than `posix_spawn`. Other programs need its fallback for scripts without `#!`.
+fn find_shell(start: &StartRequest, name: &OsStr) -> Option<PathBuf> {
+    // The search must reveal nothing that the sandbox hides.
+    if start.sandbox.is_some() || name != "bash" && name != "sh" {
+        return None;
+    }
+    let (_, path) = start.variables.iter().find(|(variable, _)| variable.as_ref() == "PATH")?;
+    find_program(name.to_str()?, path.as_ref()?.as_ref())
 }
 
 impl WatchedTree {

@@ -15,6 +15,7 @@
 //!
 //! Refusing every worker whose `PATH` differs would instead leave most of them idle.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::io::{self, Read, Write};
@@ -29,6 +30,7 @@ use mutirao_wire::shell::quoted;
 use mutirao_wire::terminal::{
     ENVIRONMENTS, InheritedVariables, MAX_NAMES, OWN_PYTHON, PROGRAMS_PREFIX, ProgramDirectory,
 };
+use serde::de::IgnoredAny;
 use tempfile::TempDir;
 
 /// The maximum number of bytes read from the file in which stubs record that they were started.
@@ -45,6 +47,30 @@ enum Mismatch {
     OtherVersion(PathBuf),
     /// The worker's Python at this path has the same minor version as the terminal's.
     StandIn(PathBuf),
+}
+
+/// A [`ProgramDirectory`] whose programs are read only when they are needed. A job on a shared disk needs none.
+struct TerminalDirectory<'a> {
+    path: PathBuf,
+    /// Whether the command finds this very directory on its `PATH`.
+    is_shared: bool,
+    json: &'a [u8],
+    programs: OnceCell<BTreeMap<String, u32>>,
+}
+
+impl<'a> TerminalDirectory<'a> {
+    fn read(json: &'a [u8], search_path: &OsStr) -> Option<TerminalDirectory<'a>> {
+        let listed = serde_json::from_slice::<ProgramDirectory<IgnoredAny>>(json).ok()?;
+        let path = PathBuf::from(listed.path);
+        let is_shared = path.is_absolute()
+            && env::split_paths(search_path).any(|dir| dir == path)
+            && listed.id.zip(directory_id(&path)).is_some_and(|(theirs, own)| own.is_same(theirs) == Some(true));
+        Some(TerminalDirectory { path, is_shared, json, programs: OnceCell::new() })
+    }
+
+    fn programs(&self) -> &BTreeMap<String, u32> {
+        self.programs.get_or_init(|| serde_json::from_slice::<ProgramDirectory>(self.json).unwrap_or_default().programs)
+    }
 }
 
 /// The stubs of one command. Dropping it deletes them.
@@ -74,12 +100,9 @@ impl ProgramStubs {
         sandbox: Option<&mut SandboxSpec>,
         is_resident: bool,
     ) -> io::Result<Option<ProgramStubs>> {
-        let lists = variables.0.iter().filter(|(name, _)| name.starts_with(PROGRAMS_PREFIX));
-        let lists = Vec::<ProgramDirectory>::from_iter(
-            lists.filter_map(|(_, json)| serde_json::from_slice(json.as_encoded_bytes()).ok()),
-        );
+        let mut listed = variables.0.iter().filter(|(name, _)| name.starts_with(PROGRAMS_PREFIX)).peekable();
         let Some(search_path) = variables.0.get("PATH") else { return Ok(None) };
-        if lists.is_empty() || cfg!(windows) {
+        if listed.peek().is_none() || cfg!(windows) {
             return Ok(None);
         }
         // Ignore directories that the sandbox cannot read. Otherwise, a job could choose its `PATH` to probe the
@@ -89,13 +112,15 @@ impl ProgramStubs {
             policy.as_ref().is_none_or(|policy| dir.canonicalize().is_ok_and(|real| policy.allows_read(&real)))
         };
         let visible = env::join_paths(env::split_paths(search_path).filter(is_visible)).map_err(io::Error::other)?;
+        let lists =
+            Vec::from_iter(listed.filter_map(|(_, json)| TerminalDirectory::read(json.as_encoded_bytes(), &visible)));
         let mut mismatches = mismatches(&lists, &visible);
         // The Python of an environment may be the very file that the worker has, but it finds other packages.
         let environments = ENVIRONMENTS.iter().filter_map(|(name, _)| variables.0.get(*name)).map(PathBuf::from);
         for environment in environments.filter(|dir| !is_visible(dir) || !super::terminal::is_usable(dir)) {
-            for list in lists.iter().filter(|list| Path::new(&list.path).starts_with(&environment)) {
-                let names = list.programs.keys().filter(|name| is_file_name(name));
-                mismatches.extend(names.map(|name| (name.clone(), Mismatch::Missing(PathBuf::from(&list.path)))));
+            for list in lists.iter().filter(|list| list.path.starts_with(&environment)) {
+                let names = list.programs().keys().filter(|name| is_file_name(name));
+                mismatches.extend(names.map(|name| (name.clone(), Mismatch::Missing(list.path.clone()))));
             }
         }
         if let Some(version) = variables.0.get(OWN_PYTHON).and_then(|version| version.to_str())
@@ -163,17 +188,13 @@ fn add_stand_in(mismatches: &mut BTreeMap<String, Mismatch>, version: &str, own_
 }
 
 /// Compares the terminal's programs with those that this worker finds on the same `search_path`.
-fn mismatches(lists: &[ProgramDirectory], search_path: &OsStr) -> BTreeMap<String, Mismatch> {
-    let is_shared = |dir: &Path| {
-        let id = lists.iter().find(|list| Path::new(&list.path) == dir).and_then(|list| list.id);
-        id.zip(directory_id(dir)).is_some_and(|(theirs, own)| own.is_same(theirs) == Some(true))
-    };
+fn mismatches(lists: &[TerminalDirectory<'_>], search_path: &OsStr) -> BTreeMap<String, Mismatch> {
+    let is_shared = |dir: &Path| lists.iter().any(|list| list.is_shared && list.path == dir);
     let dirs = Vec::from_iter(env::split_paths(search_path).filter(|dir| dir.is_absolute()));
     let mut found = BTreeMap::new();
-    for list in lists.iter().filter(|list| !dirs.contains(&PathBuf::from(&list.path)) || !is_shared(list.path.as_ref()))
-    {
-        let dir = Path::new(&list.path);
-        for (name, version) in list.programs.iter().filter(|(name, _)| is_file_name(name)) {
+    for list in lists.iter().filter(|list| !list.is_shared) {
+        let dir = list.path.as_path();
+        for (name, version) in list.programs().iter().filter(|(name, _)| is_file_name(name)) {
             match find_program(name, search_path) {
                 Some(own) if program_version(&own) == Some(*version) => {}
                 Some(own) if own.parent() == Some(dir) => _ = found.insert(name.clone(), Mismatch::OtherVersion(own)),
@@ -184,8 +205,8 @@ fn mismatches(lists: &[ProgramDirectory], search_path: &OsStr) -> BTreeMap<Strin
     // A program that only this worker has may hide the one that the terminal runs, further down the `PATH`.
     for dir in dirs.iter().filter(|dir| !is_system_directory(dir) && !is_shared(dir)) {
         for name in programs_in(dir) {
-            let terminal_dir = match lists.iter().find(|list| list.programs.contains_key(&name)) {
-                Some(list) => Some(Path::new(&list.path)).filter(|it| is_shared(it)),
+            let terminal_dir = match lists.iter().find(|list| list.programs().contains_key(&name)) {
+                Some(list) => list.is_shared.then_some(list.path.as_path()),
                 None => dirs.iter().map(PathBuf::as_path).find(|it| is_system_directory(it) && it.join(&name).exists()),
             };
             let own = dir.join(&name);

@@ -19,6 +19,7 @@ use mutirao_wire::shell::is_name_char;
 use mutirao_wire::terminal::{
     ENVIRONMENTS, InheritedVariables, MAX_NAMES, PROGRAMS_PREFIX, ProgramDirectory, TerminalSnapshot,
 };
+use serde::de::IgnoredAny;
 
 use super::PreparedCommand;
 use crate::{Context, Failure, locale};
@@ -93,7 +94,7 @@ fn use_sent_programs(variables: &mut InheritedVariables, command: &Command, spec
         (is_inside && files.dir.join(within).is_dir()).then(|| Path::new(seen_root).join(within))
     };
     variables.0.retain(|name, value| {
-        let list = || serde_json::from_slice::<ProgramDirectory>(value.as_encoded_bytes());
+        let list = || serde_json::from_slice::<ProgramDirectory<IgnoredAny>>(value.as_encoded_bytes());
         !name.starts_with(PROGRAMS_PREFIX) || !list().is_ok_and(|list| copy_of(Path::new(&list.path)).is_some())
     });
     if let Some(path) = variables.0.get_mut("PATH")

@@ -133,15 +133,16 @@ pub struct TerminalDifferences {
     pub used_gpus: Vec<String>,
 }
 
-/// A directory on the submitter's `PATH` that is not one of the system's.
+/// A directory on the submitter's `PATH` that is not one of the system's. With `IgnoredAny` for `P`, it is read
+/// without its programs, which is much quicker.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
-pub struct ProgramDirectory {
+pub struct ProgramDirectory<P: Default = BTreeMap<String, u32>> {
     pub path: String,
     /// Tells a worker whether it sees the same directory, and so need not compare the programs.
     pub id: Option<DirectoryId>,
     /// The programs that the submitter's shell finds in this directory, each with a checksum of its version.
-    pub programs: BTreeMap<String, u32>,
+    pub programs: P,
 }
 
 /// The terminal's variables. They may hold secrets, so `Debug` does not show them.
