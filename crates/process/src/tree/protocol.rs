@@ -99,7 +99,13 @@ impl StartRequest {
         if argv.iter().any(|word| word.as_ref() == NULL_BYTE) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "the command contains a null byte"));
         }
-        let variables = command.get_envs().map(|(name, value)| (OsText::of(name), value.map(OsText::of))).collect();
+        // The watchdog inherits this process's variables, which are often most of the command's. A `PATH` always counts
+        // as a change, because the standard library then searches it as a shell does.
+        let is_change = |(name, value): &(&OsStr, Option<&OsStr>)| {
+            sandbox.is_some() || *name == "PATH" || std::env::var_os(name).as_deref() != *value
+        };
+        let changes = command.get_envs().filter(is_change);
+        let variables = changes.map(|(name, value)| (OsText::of(name), value.map(OsText::of))).collect();
         let dir = command.get_current_dir().map(|dir| OsText::of(dir.as_os_str()));
         let mark = uuid::Uuid::new_v4().simple().to_string();
         let pid_seed = if sandbox.is_some() { next_pid_seed() } else { 0 };

@@ -127,9 +127,11 @@ impl ShellService {
         let sandbox = sandbox_dirs.as_mut().map(|sandbox_dirs| &mut sandbox_dirs.spec);
         let stubs = match &inherited {
             Some(variables) if !spec.env.contains_key("PATH") => {
-                let stubs = ProgramStubs::install(variables, &mut command, sandbox, spec.resident.is_some()).map_err(
-                    |error| Failure::broken(format!("cannot check the programs on the job's PATH: {error}")),
-                )?;
+                let run = spec.terminal.as_ref().and_then(|it| Some(format!("{} {}", it.run?, it.variables.as_ref()?)));
+                let stubs = ProgramStubs::install(variables, run, &mut command, sandbox, spec.resident.is_some())
+                    .map_err(|error| {
+                        Failure::broken(format!("cannot check the programs on the job's PATH: {error}"))
+                    })?;
                 if spec.inherited.is_none() {
                     terminal::append_own_path(
                         &mut command,

@@ -21,6 +21,8 @@ use std::ffi::OsStr;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 use std::{env, fs};
 
 use mutirao_os::fingerprints::{directory_id, find_program, is_system_directory, program_version, programs_in};
@@ -36,6 +38,9 @@ use tempfile::TempDir;
 /// The maximum number of bytes read from the file in which stubs record that they were started.
 const MAX_RECORD_BYTES: u64 = 64 << 10;
 
+/// How long the jobs of one run share a comparison.
+const REUSE_FOR: Duration = Duration::from_secs(1);
+
 const ADVICE: &str = "install it there, or send it with --project or --software";
 
 /// How the program that this worker has for a name differs from the terminal's.
@@ -47,6 +52,29 @@ enum Mismatch {
     OtherVersion(PathBuf),
     /// The worker's Python at this path has the same minor version as the terminal's.
     StandIn(PathBuf),
+}
+
+type Mismatches = BTreeMap<String, Mismatch>;
+
+/// The last comparison outside the sandbox. Short jobs share it, because it reads every directory on the `PATH`.
+struct RecentComparison {
+    run: String,
+    made_at: Instant,
+    mismatches: Mismatches,
+}
+
+impl RecentComparison {
+    fn reuse_or(run: String, compare: impl FnOnce() -> io::Result<Mismatches>) -> io::Result<Mismatches> {
+        static LAST: Mutex<Option<RecentComparison>> = Mutex::new(None);
+        let last = || LAST.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(recent) = last().as_ref().filter(|it| it.run == run && it.made_at.elapsed() < REUSE_FOR) {
+            return Ok(recent.mismatches.clone());
+        }
+        let made_at = Instant::now();
+        let mismatches = compare()?;
+        *last() = Some(RecentComparison { run, made_at, mismatches: mismatches.clone() });
+        Ok(mismatches)
+    }
 }
 
 /// A [`ProgramDirectory`] whose programs are read only when they are needed. A job on a shared disk needs none.
@@ -75,7 +103,7 @@ impl<'a> TerminalDirectory<'a> {
 
 /// The stubs of one command. Dropping it deletes them.
 pub(super) struct ProgramStubs {
-    mismatches: BTreeMap<String, Mismatch>,
+    mismatches: Mismatches,
     /// The file to which the stubs append their names. It is kept open, so that a sandboxed command cannot substitute
     /// another file through a symlink.
     record: fs::File,
@@ -93,42 +121,20 @@ pub(super) struct StartedStubs {
 
 impl ProgramStubs {
     /// Puts stubs at the front of the command's `PATH`. `None` if no program differs. With `is_resident`, the stubs of
-    /// other versions print their own warning, because the process serves many jobs.
+    /// other versions print their own warning, because the process serves many jobs. `run` is equal only for jobs of
+    /// one run that have the same variables.
     pub(super) fn install(
         variables: &InheritedVariables,
+        run: Option<String>,
         command: &mut Command,
         sandbox: Option<&mut SandboxSpec>,
         is_resident: bool,
     ) -> io::Result<Option<ProgramStubs>> {
-        let mut listed = variables.0.iter().filter(|(name, _)| name.starts_with(PROGRAMS_PREFIX)).peekable();
         let Some(search_path) = variables.0.get("PATH") else { return Ok(None) };
-        if listed.peek().is_none() || cfg!(windows) {
-            return Ok(None);
-        }
-        // Ignore directories that the sandbox cannot read. Otherwise, a job could choose its `PATH` to probe the
-        // machine owner's directories.
-        let policy = sandbox.as_ref().map(|it| SandboxPolicy { shared: it.shared.clone(), ..SandboxPolicy::default() });
-        let is_visible = |dir: &PathBuf| {
-            policy.as_ref().is_none_or(|policy| dir.canonicalize().is_ok_and(|real| policy.allows_read(&real)))
+        let mismatches = match (run, sandbox.as_deref()) {
+            (Some(run), None) => RecentComparison::reuse_or(run, || compare(variables, search_path, None))?,
+            (_, sandbox) => compare(variables, search_path, sandbox)?,
         };
-        let visible = env::join_paths(env::split_paths(search_path).filter(is_visible)).map_err(io::Error::other)?;
-        let lists =
-            Vec::from_iter(listed.filter_map(|(_, json)| TerminalDirectory::read(json.as_encoded_bytes(), &visible)));
-        let mut mismatches = mismatches(&lists, &visible);
-        // The Python of an environment may be the very file that the worker has, but it finds other packages.
-        let environments = ENVIRONMENTS.iter().filter_map(|(name, _)| variables.0.get(*name)).map(PathBuf::from);
-        for environment in environments.filter(|dir| !is_visible(dir) || !super::terminal::is_usable(dir)) {
-            for list in lists.iter().filter(|list| list.path.starts_with(&environment)) {
-                let names = list.programs().keys().filter(|name| is_file_name(name));
-                mismatches.extend(names.map(|name| (name.clone(), Mismatch::Missing(list.path.clone()))));
-            }
-        }
-        if let Some(version) = variables.0.get(OWN_PYTHON).and_then(|version| version.to_str())
-            && !mismatches.is_empty()
-        {
-            let own_path = sandbox.as_ref().map_or_else(|| env::var_os("PATH"), |sandbox| sandbox.search_path());
-            add_stand_in(&mut mismatches, version, &own_path.unwrap_or_default());
-        }
         if mismatches.is_empty() {
             return Ok(None);
         }
@@ -166,12 +172,49 @@ impl ProgramStubs {
     }
 }
 
+/// Finds the terminal's programs that differ for a command with this `search_path`.
+fn compare(
+    variables: &InheritedVariables,
+    search_path: &OsStr,
+    sandbox: Option<&SandboxSpec>,
+) -> io::Result<Mismatches> {
+    let mut listed = variables.0.iter().filter(|(name, _)| name.starts_with(PROGRAMS_PREFIX)).peekable();
+    if listed.peek().is_none() || cfg!(windows) {
+        return Ok(Mismatches::new());
+    }
+    // Ignore directories that the sandbox cannot read. Otherwise, a job could choose its `PATH` to probe the
+    // machine owner's directories.
+    let policy = sandbox.map(|it| SandboxPolicy { shared: it.shared.clone(), ..SandboxPolicy::default() });
+    let is_visible = |dir: &PathBuf| {
+        policy.as_ref().is_none_or(|policy| dir.canonicalize().is_ok_and(|real| policy.allows_read(&real)))
+    };
+    let visible = env::join_paths(env::split_paths(search_path).filter(is_visible)).map_err(io::Error::other)?;
+    let lists =
+        Vec::from_iter(listed.filter_map(|(_, json)| TerminalDirectory::read(json.as_encoded_bytes(), &visible)));
+    let mut mismatches = mismatches(&lists, &visible);
+    // The Python of an environment may be the very file that the worker has, but it finds other packages.
+    let environments = ENVIRONMENTS.iter().filter_map(|(name, _)| variables.0.get(*name)).map(PathBuf::from);
+    for environment in environments.filter(|dir| !is_visible(dir) || !super::terminal::is_usable(dir)) {
+        for list in lists.iter().filter(|list| list.path.starts_with(&environment)) {
+            let names = list.programs().keys().filter(|name| is_file_name(name));
+            mismatches.extend(names.map(|name| (name.clone(), Mismatch::Missing(list.path.clone()))));
+        }
+    }
+    if let Some(version) = variables.0.get(OWN_PYTHON).and_then(|version| version.to_str())
+        && !mismatches.is_empty()
+    {
+        let own_path = sandbox.map_or_else(|| env::var_os("PATH"), |sandbox| sandbox.search_path());
+        add_stand_in(&mut mismatches, version, &own_path.unwrap_or_default());
+    }
+    Ok(mismatches)
+}
+
 fn is_file_name(name: &str) -> bool {
     Path::new(name).file_name() == Some(name.as_ref())
 }
 
 /// Lets the worker's Python of this minor version take the place of the terminal's, if that is missing.
-fn add_stand_in(mismatches: &mut BTreeMap<String, Mismatch>, version: &str, own_path: &OsStr) {
+fn add_stand_in(mismatches: &mut Mismatches, version: &str, own_path: &OsStr) {
     let exact = format!("python{version}");
     if !is_file_name(&exact) {
         return;
@@ -188,7 +231,7 @@ fn add_stand_in(mismatches: &mut BTreeMap<String, Mismatch>, version: &str, own_
 }
 
 /// Compares the terminal's programs with those that this worker finds on the same `search_path`.
-fn mismatches(lists: &[TerminalDirectory<'_>], search_path: &OsStr) -> BTreeMap<String, Mismatch> {
+fn mismatches(lists: &[TerminalDirectory<'_>], search_path: &OsStr) -> Mismatches {
     let is_shared = |dir: &Path| lists.iter().any(|list| list.is_shared && list.path == dir);
     let dirs = Vec::from_iter(env::split_paths(search_path).filter(|dir| dir.is_absolute()));
     let mut found = BTreeMap::new();
@@ -222,7 +265,7 @@ fn mismatches(lists: &[TerminalDirectory<'_>], search_path: &OsStr) -> BTreeMap<
 }
 
 /// Writes the stubs into a new subdirectory of `dir`, and returns it.
-fn write_stubs(dir: &Path, record: &Path, mismatches: &BTreeMap<String, Mismatch>, warns: bool) -> io::Result<PathBuf> {
+fn write_stubs(dir: &Path, record: &Path, mismatches: &Mismatches, warns: bool) -> io::Result<PathBuf> {
     let word = |path: &Path| quoted(path.as_os_str().as_encoded_bytes());
     let write_script = |path: &Path, rest: &str| {
         write_program(path, &format!("#!/bin/sh\nprintf '%s\\n' \"${{0##*/}}\" >>{}\n{rest}\n", word(record)))
@@ -279,6 +322,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_comparison_serves_no_other_run() {
+        for run in ["1", "2", "1"] {
+            let found = Mismatches::from([(run.to_owned(), Mismatch::Missing(PathBuf::new()))]);
+            assert_eq!(RecentComparison::reuse_or(run.to_owned(), || Ok(found.clone())).unwrap(), found);
+        }
+    }
+
+    #[test]
     fn only_a_started_program_that_differs_is_reported() {
         let place = tempfile::tempdir().unwrap();
         let install = |dir: &str, name: &str, text: &str| {
@@ -290,7 +341,7 @@ mod tests {
         };
         let list = |dir: &str, programs: Vec<(String, u32)>| {
             let path = place.path().join(dir).display().to_string();
-            ProgramDirectory { path, id: None, programs: programs.into_iter().collect() }
+            ProgramDirectory { path, id: None, programs: BTreeMap::from_iter(programs) }
         };
         let lists = [
             list("private", vec![install("gone", "sort", "mine"), install("both", "moved", "equal")]),
@@ -306,7 +357,8 @@ mod tests {
         }
         let run = |line: &str| {
             let mut command = Command::new("/bin/sh");
-            let stubs = ProgramStubs::install(&variables, command.args(["-c", line]), None, false).unwrap().unwrap();
+            let stubs =
+                ProgramStubs::install(&variables, None, command.args(["-c", line]), None, false).unwrap().unwrap();
             assert_eq!(Vec::from_iter(stubs.mismatches.keys()), ["newer", "sort", "uniq"]);
             let printed = String::from_utf8(command.output().unwrap().stdout).unwrap();
             (printed, stubs.started())

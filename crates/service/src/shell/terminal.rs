@@ -116,6 +116,9 @@ pub(super) fn append_own_path(command: &mut Command, sandbox: Option<&SandboxSpe
         dirs.retain(|dir| dir.is_relative() || policy.allows_read(dir) || dir.canonicalize().is_ok_and(is_allowed));
     }
     let own = sandbox.map_or_else(|| env::var_os("PATH"), |sandbox| sandbox.variable("PATH")).unwrap_or_default();
+    if sandbox.is_none() && own == path {
+        return;
+    }
     for dir in env::split_paths(&own).filter(|dir| dir.is_absolute()) {
         if !dirs.contains(&dir) {
             dirs.push(dir);
