@@ -14,7 +14,8 @@
 
 `Calls._open` has every call that has not ended, and whoever takes one out ends its future. The thread "mutirao" must
 never wait for an answer, because only it reads them, so it passes the user's callbacks to "mutirao-callbacks". The
-thread "mutirao-watch" asks the master why no call ends, and a timer flushes requests that were gathered.
+thread "mutirao-watch" asks the master why no call ends, and a timer flushes requests that were gathered. With
+`project=` and `max_workers=1`, a pickled call waits in `Turns` before its files are sent.
 
 `Executor._lock` guards pickling and the sets. `Bridge.lock` guards the queues and the pipe, and is taken second.
 """
@@ -40,18 +41,19 @@ from concurrent.futures import Future
 from multiprocessing.context import BaseContext
 from pathlib import Path
 from types import FunctionType, TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar, Union, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Union, cast
 
 from . import _dask
 from ._cache._identity import Digest, Identities, Identity, digest_of
 from ._cache._resume import ResumedCalls
-from ._cluster import _checkpoints
+from ._cluster import _checkpoints, _results
 from ._cluster._advice import wants_neighbours
 from ._cluster._bridge import Fields
 from ._cluster._calls import Call, Calls
 from ._cluster._offers import Offer
 from ._cluster._shutdown import Processes
-from ._cluster._uploads import Uploads
+from ._cluster._turns import Turns
+from ._cluster._uploads import Uploads, WrittenKit
 from ._code._context import Private
 from ._code._kit import Kit
 from ._code._setup import Setup
@@ -62,7 +64,7 @@ from ._files._project import MergedFiles
 from ._pickling import _classes
 from ._pickling._arguments import Arguments
 from ._pickling._pickler import with_remedies
-from ._pickling._shared import Shared
+from ._pickling._shared import File, Shared
 from ._software import _environment, _install, _packages, _platforms
 from ._worker import _sandbox
 
@@ -84,6 +86,19 @@ _SETUP_MS = 3600 * 1000
 _INITIALIZED_IDLE = 600
 
 _NAME = re.compile(r"[\w-]{1,64}", re.ASCII)
+
+
+class _Packed(NamedTuple):
+    """A call as it was at `submit`, without the user's files."""
+
+    title: str
+    pickled: object
+    files: list[File]
+    kit: WrittenKit
+    inherited: Future[Fields] | None
+    private: object
+    directory: str
+    identity: Identity | None
 
 
 def _with_standard_order(init: _Init) -> _Init:
@@ -116,7 +131,8 @@ class Executor(concurrent.futures.Executor):
     machine, which ends with the program.
 
     Args:
-        max_workers: The most calls that run at a time. By default, as many as the workers take.
+        max_workers: The most calls that run at a time. By default, as many as the workers take. With 1 and
+            `project`, a call sees the changes of the one before it.
         initializer: Is called with `initargs` in each process, before its first call.
         max_tasks_per_child: After so many calls a process is replaced.
         idle_worker_timeout: After so many seconds without a call a process ends.
@@ -308,6 +324,7 @@ class Executor(concurrent.futures.Executor):
             self._calls.timeout = timeout
             if merged:
                 self._use(merged)
+                self._calls.turns = Turns()
                 merged.start(self._environment, self._calls.has_own_path)
             elif any(paths) or checkpoint:
                 self._use(Files(self._calls.bridge, *paths, checkpoint, update, may_leave_lab))
@@ -455,67 +472,15 @@ class Executor(concurrent.futures.Executor):
         call = self._calls.begin()
         try:
             with self._lock:
-                self._kit.follow_reloads()
-                project = self._calls.files
-                if project and project.refresh(self._calls._open):
-                    self._uploads.begin_with(project.uploaded)
-                whole = fn, args, kwargs
-                pickled, files = with_remedies(lambda: self._arguments.call(whole, parts), whole)
-                mentions = self._arguments.mentions
-                call.names_root = bool(mentions and mentions.is_in_call)
-                self._setup.follow()
-                if project and mentions:
-                    for text in self._kit.sources() if self._kit.has_changed else ():
-                        mentions.see_shared(text)
-                    call.snapshot = project.uploaded
-                    call.names_root |= mentions.is_in_shared
-                self._keep_private()
-                inherited = self._calls.variables.refresh(pickled[0], self._kit, project)
-                named: object = None
-                if self._identities and isinstance(self._calls, ResumedCalls):
-                    identity = self._identify(self._identities, self._calls, (*whole, _directory()))
-                    claimed = self._calls.claim(call, identity, self._job, _directory())
-                    named = claimed, identity.paths, _classes.report(identity.classes)
-                place = None
-                if files and self._calls.shares_directory:
-                    # The workers of this program read its files where they are.
-                    place = str(self._calls.directory)
-                    call.files = files
-                    files = []
-                elif files and not project and self._calls.offers.takes(files):
-                    place = Offer(self._calls.directory)
-                    call.is_offered = True
-                    call.files = files
-                    files = []
-                uploaded = self._uploads.set_with(files)
-                setup = self._uploads.setup
-                private = self._private.present()
-            directory = _directory()
-            home = os.path.dirname(self._calls.home.root) or directory
-            terms = None if self._calls.is_local else self._mark_of(home), self._has_directory, None
-            request = base64.b64encode(pickle.dumps((directory, place, (pickled, private, named, terms)), 5)).decode()
-            call.kind = _kind_of(next(iter(parts), fn))
-            params: Fields = {
-                "command": [self._python, "lib/run.py", _title(fn, parts)],
-                "env": self._variables,
-                "setup": setup,
-                "resident": {
-                    "key": self._calls.home.process_key,
-                    "request": request,
-                    "caller_dir": os.fsencode(directory).decode(errors="replace"),
-                    "has_inputs": bool(files),
-                    **self._lifetime,
-                },
-                "terminal": {"umask": self._calls.bridge.umask},
-                **self._more_params,
-            }
-            if self._environment:
-                params.update(conda={"id": self._environment.id}, datasets=[self._environment.bundle.name])
-            else:
-                params["python"] = self._version
-            if self._has_directory:
-                params["resident"].update(has_inputs=True, has_outputs=True)
-            self._uploads.submit_after(uploaded, call, {**self._job, "PARAMS": params}, inherited)
+                turns = self._calls.turns if self._calls.limit == 1 else None
+                call.awaits_turn = turns is not None and self._calls.has_others()
+                packed = self._pack(call, (fn, args, kwargs), parts)
+                if turns and call.awaits_turn:
+                    turns.add(call, functools.partial(self._send_in_turn, call, packed))
+                    return call
+                if turns:
+                    turns.add(call)
+                self._send(call, packed)
         except Exception as error:
             self._calls.fail(call, error)
         except BaseException:
@@ -523,15 +488,113 @@ class Executor(concurrent.futures.Executor):
             raise
         return call
 
-    def _identify(self, identities: Identities, calls: ResumedCalls, call: tuple[object, ...]) -> Identity:
-        """The contents of declared files do not count if they have a manifest. In release 0.6.0 they did."""
+    def _pack(self, call: Call, whole: tuple[object, ...], parts: Iterable[object]) -> _Packed:
+        self._kit.follow_reloads()
+        project = self._calls.files
+        if project and project.refresh(self._calls._open):
+            self._uploads.begin_with(project.uploaded)
+        pickled, files = with_remedies(lambda: self._arguments.call(whole, parts), whole)
+        mentions = self._arguments.mentions
+        call.names_root = bool(mentions and mentions.is_in_call)
+        self._setup.follow()
+        if project and mentions:
+            for text in self._kit.sources() if self._kit.has_changed else ():
+                mentions.see_shared(text)
+            call.names_root |= mentions.is_in_shared
+        inherited = self._calls.variables.refresh(pickled[0], self._kit, project)
+        directory = _directory()
+        identity = None
+        if self._identities and isinstance(self._calls, ResumedCalls):
+            identity = self._identify(self._identities, self._calls, (*whole, directory), call.awaits_turn)
+            self._calls.number(call, identity)
+        call.kind = _kind_of(next(iter(parts), whole[0]))
+        title = _title(whole[0], parts)
+        kit = self._uploads.follow_kit()
+        return _Packed(title, pickled, files, kit, inherited, self._private.present(), directory, identity)
+
+    def _send_in_turn(self, call: Call, packed: _Packed) -> None:
+        """Sends a call with the project as the calls before it have left it."""
+        project = cast(MergedFiles, self._calls.files)
+        try:
+            project.await_merges()
+            with self._lock:
+                if project.renew(self._calls._open):
+                    self._uploads.begin_with(project.uploaded)
+            while call.awaits_turn and not call.done():
+                # `submit` must not wait for the lock meanwhile, and may begin another upload.
+                if "ERROR" in (answer := project.uploaded.result()):
+                    raise _results.failure_of(answer)
+                with self._lock:
+                    if project.uploaded.done():
+                        call.awaits_turn = False
+                        self._send(call, packed)
+        except Exception as error:
+            self._calls.fail(call, error)
+
+    def _send(self, call: Call, packed: _Packed) -> None:
+        """Makes the job of a call, with the user's files of the latest upload."""
+        title, pickled, files, kit, inherited, private, directory, identity = packed
+        project = self._calls.files
+        if isinstance(project, MergedFiles):
+            call.snapshot = project.uploaded
+        self._keep_private()
+        named: object = None
+        if identity and isinstance(self._calls, ResumedCalls):
+            if project and identity.inputs:
+                identity = identity._replace(inputs=digest_of(project.digest())[:6])
+            claimed = self._calls.claim(call, identity, self._job, directory)
+            named = claimed, identity.paths, _classes.report(identity.classes)
+        place = None
+        if files and self._calls.shares_directory:
+            # The workers of this program read its files where they are.
+            place = str(self._calls.directory)
+            call.files = files
+            files = []
+        elif files and not project and self._calls.offers.takes(files):
+            place = Offer(self._calls.directory)
+            call.is_offered = True
+            call.files = files
+            files = []
+        uploaded = self._uploads.set_with(files, kit)
+        home = os.path.dirname(self._calls.home.root) or directory
+        terms = None if self._calls.is_local else self._mark_of(home), self._has_directory, None
+        request = base64.b64encode(pickle.dumps((directory, place, (pickled, private, named, terms)), 5)).decode()
+        params: Fields = {
+            "command": [self._python, "lib/run.py", title],
+            "env": self._variables,
+            "setup": kit.setup,
+            "resident": {
+                "key": self._calls.home.process_key,
+                "request": request,
+                "caller_dir": os.fsencode(directory).decode(errors="replace"),
+                "has_inputs": bool(files),
+                **self._lifetime,
+            },
+            "terminal": {"umask": self._calls.bridge.umask},
+            **self._more_params,
+        }
+        if self._environment:
+            params.update(conda={"id": self._environment.id}, datasets=[self._environment.bundle.name])
+        else:
+            params["python"] = self._version
+        if self._has_directory:
+            params["resident"].update(has_inputs=True, has_outputs=True)
+        self._uploads.submit_after(uploaded, call, {**self._job, "PARAMS": params}, inherited)
+
+    def _identify(
+        self, identities: Identities, calls: ResumedCalls, call: tuple[object, ...], awaits_turn: bool
+    ) -> Identity:
+        """The contents of declared files do not count if they have a manifest. In release 0.6.0 they did.
+
+        A call that awaits its turn has a manifest by then.
+        """
         files = calls.files
         inputs = files and files.digest()
-        if not files or files.manifest() is None:
+        if not files or files.manifest() is None and not awaits_turn:
             identity = identities.of((*call, inputs))
         else:
             identity = identities.of((*call, files.has_directory))._replace(former=(), inputs=digest_of(inputs)[:6])
-            if calls.has_jobs_without_manifest:
+            if calls.has_jobs_without_manifest and not awaits_turn:
                 earlier = identities.of((*call, inputs))
                 identity = identity._replace(former=(earlier.digest, *earlier.former))
         digest, *former = calls.variables.identities([identity.digest, *identity.former])

@@ -290,6 +290,42 @@ def test_an_update_reuses_calls_until_the_project_changes(has_own_path, run):
     assert out == "['5555']\n" and "reused 0 of 2" in notes
 
 
+def test_with_one_worker_a_call_sees_the_changes_of_the_one_before_it(has_own_path, run):
+    text = """
+        def double(digits):
+            Path("../data/a.csv").write_text(text := Path("../data/a.csv").read_text() * 2 + digits.pop())
+            return text
+        with Pool(max_workers=1) as pool:
+            print(*pool.map(double, [["2"], ["3"]]))
+            digits = ["4"]
+            calls = [pool.submit(*call) for call in [(time.sleep, 3600), (int, "x"), (double, ["9"]), (double, digits)]]
+            digits[0] = "changed after submit"
+            calls[2].cancel(), calls[0].cancel()
+            print(type(calls[1].exception()).__name__, calls[3].result())
+            calls = [pool.submit(time.sleep, 0.5), pool.submit(os.remove, "../obsolete")]
+            pool.shutdown(cancel_futures=True)
+        pool = Pool(max_workers=1)
+        pool.submit(Path("first").write_text, "at exit")
+        pool.submit(os.rename, "first", "second")
+    """
+    assert run(text)[0] == "112 1121123\nValueError 112112311211234\n"
+    assert Path("obsolete").exists() and Path("scripts/second").read_text() == "at exit"
+
+
+def test_an_update_with_one_worker_repeats_only_the_steps_whose_files_have_changed(has_own_path, run):
+    text = f"""
+        def double(source, target):
+            Path("../data", target).write_text(text := Path("../data", source).read_text() * 2)
+            return text
+        with Pool(batch="steps-{has_own_path}", update=True, max_workers=1, max_tasks_per_child=1) as pool:
+            print(*pool.map(double, ["a.csv", "b.csv", "a2"], ["a2", "b2", "a4"]))
+    """
+    for content, expected, reused in ("1", "11 22 1111", 0), ("1", "11 22 1111", 3), ("5", "55 22 5555", 1):
+        write({"data/a.csv": content})
+        out, notes = run(text)
+        assert out.strip() == expected and f"reused {reused} of 3" in notes, notes
+
+
 def test_declared_files_are_found_by_their_absolute_paths(has_own_path, run):
     text = """
         DATA, OUT = Path("../data").resolve(), Path("../out").resolve()

@@ -120,8 +120,25 @@ class ResumedCalls(Calls):
         if job["STATUS"] in _UNFINISHED and not _is_awaited(job["KEY"]):
             self._unclaimed[job["KEY"]] = None
 
+    def number(self, call: Call, identity: Identity) -> None:
+        """Tells a call from equal ones. Call it in the order of the calls, on the thread that submits them."""
+        if cell := _cells.place():
+            self._supersede(identity.digest, cell)
+
+        def is_stored(number: int) -> bool:
+            return self._earlier.get(f"{self._stem_of(identity)}-{number}", {}).get("STATUS") == "OK"
+
+        with self._lock:
+            self._submitted_at = time.monotonic()
+            claim = self._claim_of[call] = self._claims.add(call, identity.digest, cell, is_stored)
+            self._abandoned.discard((claim.digest, claim.number))
+            self._has_given_up = bool(self._abandoned)
+
+    def _stem_of(self, identity: Identity) -> str:
+        return f"{self._caller}-{identity.digest[:_STEM]}"
+
     def claim(self, call: Call, identity: Identity, options: Fields, directory: str) -> Project:
-        """Gives a call its identity, and its earlier job if that is of use. Call it in the order of the calls."""
+        """Gives a numbered call its identity, and its earlier job if that is of use."""
         if directory not in self._freshness:
             skipped = [*self.files.datasets, self.files.output_dir or ""] if self.files else []
             skipped = [path for path in skipped if path != directory]
@@ -137,20 +154,14 @@ class ResumedCalls(Calls):
         if not self.home.root and "LAB_ONLY" not in options:
             given.append(("NEIGHBOURS", True))
         limits = digest_of([*map(options.get, _LIMITS), is_local, *given])[:8]
-        if cell := _cells.place():
-            self._supersede(identity.digest, cell)
-        stem = f"{self._caller}-{identity.digest[:_STEM]}"
+        stem = self._stem_of(identity)
         end = _HAS_MANIFEST + identity.inputs if identity.inputs else identity.digest[_STEM:]
-
-        def is_stored(number: int) -> bool:
-            return self._earlier.get(f"{stem}-{number}", {}).get("STATUS") == "OK"
-
         with self._lock:
-            self._submitted_at = time.monotonic()
-            claim = self._claim_of[call] = self._claims.add(call, identity.digest, cell, is_stored)
+            claim = self._claim_of.get(call)
+            if claim is None:
+                # The call was given up meanwhile.
+                return
             call.identity = f"{stem}{end}-{claim.number}-{limits}"
-            self._abandoned.discard((claim.digest, claim.number))
-            self._has_given_up = bool(self._abandoned)
             names = [f"{stem}-{claim.number}", *map(self._former_job, identity.former)]
             job = claim.job or next((self._earlier.pop(name) for name in names if name in self._earlier), None)
             if job and job["STATUS"] != "OK" and _end_of(job) not in (end, *(it[_STEM:] for it in identity.former)):

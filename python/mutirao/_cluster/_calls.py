@@ -36,6 +36,7 @@ from ._keywords import with_keywords
 from ._offers import Offers
 from ._scratch import Scratch
 from ._shutdown import Processes
+from ._turns import Turns
 from ._variables import Variables
 
 # The most calls that wait at the master. The others wait here.
@@ -66,6 +67,8 @@ class Call(Future[Any]):
         self.key = key
         self.identity = ""
         self.is_sent = False
+        # Whether it waits in `Turns`, and so has no job yet.
+        self.awaits_turn = False
         self.kind: Hashable = None
         # Its request, while it is open and sent.
         self.job: Fields = {}
@@ -137,6 +140,7 @@ class Calls:
         self._at_own_path: set[Hashable] = set()
         self.variables = Variables(self.bridge)
         self.processes: Processes | None = None
+        self.turns: Turns | None = None
         # The time limit of each call, in seconds.
         self.timeout: float | None = None
         self.offers = Offers(self)
@@ -151,7 +155,7 @@ class Calls:
         self._open: dict[str, Call] = {}
         self._unsent: collections.OrderedDict[Call, Fields] = collections.OrderedDict()
         self._sent = 0
-        self._limit = _MAX_SENT
+        self.limit = _MAX_SENT
         self._ended = 0
         # How many notes wait for an answer of the master.
         self._untold = 0
@@ -167,7 +171,7 @@ class Calls:
 
     def set_limit(self, limit: int | None) -> None:
         """Lets at most so many calls run at a time."""
-        self._limit = min(limit or _MAX_SENT, _MAX_SENT)
+        self.limit = min(limit or _MAX_SENT, _MAX_SENT)
         if self.bridge.local and limit:
             self.bridge.local.provide(limit)
 
@@ -190,6 +194,10 @@ class Calls:
             self._open[call.key] = call
         return call
 
+    def has_others(self) -> bool:
+        """Whether a call besides the one that has just begun may still change the project."""
+        return len(self._open) > 1 or isinstance(self.files, MergedFiles) and self.files.is_merging()
+
     def submit(self, call: Call, job: Fields) -> None:
         with self._lock:
             if call.key in self._open:
@@ -200,7 +208,7 @@ class Calls:
         if not self._unsent:
             return
         with self._lock:
-            while self._unsent and self._sent < self._limit:
+            while self._unsent and self._sent < self.limit:
                 call, job = self._unsent.popitem(last=False)
                 call.is_sent = True
                 self._sent += 1
@@ -429,7 +437,7 @@ class Calls:
             time.sleep(0)
 
     def call_back(self, callback: Callable[[Future[Any]], object], call: Future[Any]) -> None:
-        if not self.bridge.may_wait():
+        if not self.bridge.may_wait() or self.turns and threading.current_thread() is self.turns.thread:
             # No thread takes work while the interpreter ends.
             with contextlib.suppress(RuntimeError):
                 self._callbacks.submit(Future.add_done_callback, call, callback)
@@ -535,7 +543,7 @@ class Calls:
 
     def cancel_waiting(self) -> None:
         """Cancels the calls that have not started."""
-        self.cancel([call for call in self.open_calls() if not call.is_sent and call in self._unsent])
+        self.cancel([call for call in self.open_calls() if call.awaits_turn or call in self._unsent])
         if not self.bridge.may_wait():
             return
         started = set()
@@ -575,6 +583,8 @@ class Calls:
         self._clean_up()
 
     def _clean_up(self) -> None:
+        if self.turns:
+            self.turns.end()
         self._scratch.delete()
         _unfinished.discard(self)
 

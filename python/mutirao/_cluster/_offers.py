@@ -103,7 +103,7 @@ class Offers:
                     # It was cancelled.
                     heapq.heappop(self._waiting)
                 elif self._is_offering:
-                    if len(self._offered) >= min(self._most_offered, self._calls._limit):
+                    if len(self._offered) >= min(self._most_offered, self._calls.limit):
                         break
                     heapq.heappop(self._waiting)
                     self._offered[call] = turn

@@ -6,6 +6,7 @@ import functools
 import itertools
 from concurrent.futures import Future
 from pathlib import Path
+from typing import NamedTuple
 
 from .._code._kit import Kit
 from .._files import _own_path
@@ -22,16 +23,20 @@ _MAX_SETS = 1024
 _MAX_NEEDS = 8
 
 
+class WrittenKit(NamedTuple):
+    paths: list[str]
+    # The member `setup` of the jobs that get it.
+    setup: Fields
+
+
 class Uploads:
     """Those of one executor, whose lock guards them."""
 
     def __init__(self, calls: Calls, kit: Kit, setup: Fields, beside_kit: list[Path]) -> None:
-        # The member `setup` of the next job. It is replaced when the kit changes.
-        self.setup = setup
         self._calls = calls
         self._kit = kit
         self._beside_kit = beside_kit
-        self._kit_paths: list[str] = []
+        self._written = WrittenKit([], setup)
         self._kits = itertools.count(1)
         self._sets: dict[tuple[str, ...], Future[Fields]] = {}
         # The last set that is known to be at the master. Most calls have that one, and so need not ask its future.
@@ -41,20 +46,29 @@ class Uploads:
         """Forgets all sets. The further ones add to this one."""
         self._sets = {(): base}
 
-    def set_with(self, files: list[File]) -> Future[Fields]:
-        """The answer names a set with the kit, the user's inputs and these files."""
+    def follow_kit(self) -> WrittenKit:
+        """Returns the kit as it is now. It stays on the disk until the executor ends."""
         project = self._calls.files
         bridge = self._calls.bridge
         if self._kit.has_changed or self._sets[()] is not self._stored and _has_failed(self._sets[()]):
             paths, digest = self._kit.write(self._calls.directory / f"kit-{next(self._kits)}")
-            self._kit_paths = list(map(str, paths + self._beside_kit))
+            setup = {**self._written.setup, "run": digest, "inputs": [path.name for path in paths]}
+            kit = self._written = WrittenKit(list(map(str, paths + self._beside_kit)), setup)
             # The user's inputs must not be read again for a new kit.
-            self.begin_with(project.uploaded if project else bridge.ask({"TASK": "UPLOAD", "PATHS": self._kit_paths}))
-            self.setup = {**self.setup, "run": digest, "inputs": [path.name for path in paths]}
+            self.begin_with(project.uploaded if project else bridge.ask({"TASK": "UPLOAD", "PATHS": kit.paths}))
+        return self._written
+
+    def set_with(self, files: list[File], kit: WrittenKit) -> Future[Fields]:
+        """The answer names a set with the kit, the user's latest inputs and these files.
+
+        Without such inputs, the kit must be the latest one.
+        """
+        project = self._calls.files
+        bridge = self._calls.bridge
         if not files and not project:
             return self._sets[()]
         # A master that has taken over may lack the earlier sets.
-        names = (str(bridge.moves), *sorted(file.path.name for file in files))
+        names = (str(bridge.moves), kit.setup["run"], *sorted(file.path.name for file in files))
         if names not in self._sets or _has_failed(self._sets[names]):
             if len(self._sets) > _MAX_SETS:
                 self.begin_with(self._sets[()])
@@ -72,7 +86,7 @@ class Uploads:
                 bridge.send(request, lambda answer: finish({**base.result(), **answer}))
 
             waiting = list(files)
-            added = [str(file.path) for file in files] + (self._kit_paths if project else [])
+            added = [str(file.path) for file in files] + (kit.paths if project else [])
             self._sets[()].add_done_callback(add_to)
         return self._sets[names]
 

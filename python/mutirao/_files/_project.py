@@ -81,6 +81,9 @@ class MergedFiles(Files):
         self._known: Future[Fields] | None = None
         self._names: list[str] = []
         self._has_merged = False
+        # The bridge merges in the order of the requests.
+        self._last_merge: Future[None] = Future()
+        self._last_merge.set_result(None)
         self._told: set[str] = set()
         self._held: list[Callable[[], None]] = []
         self._held_since = self._submitted_at = 0.0
@@ -123,12 +126,8 @@ class MergedFiles(Files):
         begun = time.monotonic()
         self._submitted_at = math.inf
         try:
-            self._follow_upload()
-            is_first = len(calls) == 1
-            is_stale = self._has_merged or self._changes.has_any(is_first)
-            if not is_stale and not self._has_failed() and (not is_first or self._look() == self._stamps):
+            if not self.renew(calls, is_first=len(calls) == 1):
                 return False
-            self._send_snapshot(list(calls.values()))
             concurrent.futures.wait([self.uploaded], WAIT if self._bridge.may_wait() else 0)
             self._follow_upload()
             self._pause = min(max(time.monotonic() - begun, _MIN_PAUSE), _MAX_PAUSE)
@@ -136,11 +135,28 @@ class MergedFiles(Files):
         finally:
             self._submitted_at = time.monotonic()
 
+    def renew(self, calls: dict[str, Call], is_first: bool = False) -> bool:
+        """Begins to send a snapshot if anything has changed, and returns whether it has. `calls` are the open ones."""
+        self._follow_upload()
+        is_stale = self._has_merged or self._changes.has_any(is_first)
+        if not is_stale and not self._has_failed() and (not is_first or self._look() == self._stamps):
+            return False
+        self._send_snapshot(list(calls.values()))
+        return True
+
+    def is_merging(self) -> bool:
+        return not self._last_merge.done()
+
+    def await_merges(self) -> None:
+        """A merge goes on if its call is cancelled."""
+        self._last_merge.result()
+
     def merge(self, job: Fields, snapshot: str, is_alone: bool, then: Callable[[JobError | None], None]) -> None:
         """Applies what a job has changed in the set `snapshot`. `is_alone`: no other call is open."""
 
         def finish(answer: Fields) -> None:
             self._has_merged = True
+            merged.set_result(None)
             for text in set(answer.get("NOTES", ())) - self._told:
                 self._told.add(text)
                 note(with_keywords(text))
@@ -154,7 +170,9 @@ class MergedFiles(Files):
         if not isinstance(result, dict) or _has_no_changes(job):
             return then(None)
         request = {"TASK": "MERGE", "JOB_ID": job["JOB_ID"], "SET": snapshot, "IS_OK": job["STATUS"] == "OK"}
+        merged: Future[None] = Future()
         with self._bridge.lock:
+            self._last_merge = merged
             self._held.append(functools.partial(self._bridge.send, {**request, "RESULT": result}, finish))
             if len(self._held) > 1:
                 return
