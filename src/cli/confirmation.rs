@@ -1,4 +1,4 @@
-//! Asks before a command cancels or removes another user's work.
+//! Asks before a command cancels or removes another user's work, or deletes files that nobody has fetched.
 //!
 //! The question guards against mistakes; masters decide what a token may do. It is asked only if standard error is a
 //! terminal. If standard input is something else, as under `xargs`, the answer is read from the controlling terminal.
@@ -7,11 +7,12 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal};
 
-use mutirao_cli_support::CliResult;
-use mutirao_client::batches::{BatchSummary, current_user};
+use mutirao_cli_support::{CliResult, CommandError};
+use mutirao_client::batches::{BatchSummary, Thoroughness, current_user};
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::ask_about;
 use mutirao_client::waiting::{record_of, status_query};
+use mutirao_os::PROGRAM;
 use mutirao_wire::text::{counted, one_line};
 use mutirao_wire::{BatchName, Body, JobRecord, JobRef, JobStatus, RecordsQuery};
 
@@ -80,11 +81,20 @@ pub(super) fn for_cancelling<'a>(
     Ok(())
 }
 
-/// Confirms removing a batch, if other users have jobs in it.
+/// Confirms removing a batch, if other users have jobs in it or it has unfetched files. If nobody can be asked, the
+/// files prevent it.
 pub(super) fn for_removing(summary: &BatchSummary, name: &BatchName) -> CliResult<()> {
     let others = if is_possible() { summary.other_users().join(", ") } else { String::new() };
-    if others.is_empty() {
-        return Ok(());
+    let whose = if others.is_empty() { others } else { format!(", with the jobs and results of {others}") };
+    if !summary.has_unfetched_files(name, Thoroughness::Exact)? {
+        return if whose.is_empty() { Ok(()) } else { require(&format!("Remove batch `{name}`{whose}?")) };
     }
-    require(&format!("Remove batch `{name}`, with the jobs and results of {others}?"))
+    let fact = format!("batch `{name}` has the only copy of files that its jobs wrote");
+    let advice = format!("to save them all: {PROGRAM} batch results {name} --output-dir DIR");
+    if !is_possible() {
+        let hint = format!("{advice}; to delete them, add --force");
+        return Err(CommandError::from(format!("{fact}, so nothing was removed")).with_hint(hint));
+    }
+    eprintln!("warning: {fact}; {advice}");
+    require(&format!("Delete those files, and remove batch `{name}`{whose}?"))
 }

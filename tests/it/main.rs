@@ -10,6 +10,7 @@ mod app;
 #[cfg(unix)]
 mod batch;
 mod batch_control;
+mod batch_guards;
 mod call;
 mod circle_grants;
 mod class;

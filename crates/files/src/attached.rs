@@ -56,7 +56,7 @@ pub struct Replacements {
 #[derive(Default, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub struct OutputsSummary {
-    /// The number of files that the job has written, excluding internal outputs.
+    /// The number of files that the job has written, excluding internal outputs and the caches of tools.
     pub count: usize,
     /// The [`Tree::digest`] of all outputs. Empty in some stored results.
     #[serde(default)]

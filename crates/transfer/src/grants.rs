@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use mutirao_auth::Rights;
 use mutirao_core::FileEvent;
-use mutirao_files::link::{LinkAction, LinkPool, LinkRequest, disconnect_error};
+use mutirao_files::link::{LinkAction, LinkPool, LinkRequest, MAX_RECEIPTS, disconnect_error};
 use mutirao_files::refused;
 use mutirao_files::store::{AccessScope, Folder};
 use mutirao_os::wall_clock;
 use mutirao_wire::files::{APP_SET_PREFIX, INPUTS, attempt_of, folder_of, is_optional};
 use mutirao_wire::slots::SPECULATIVE_STEP;
 use mutirao_wire::stable_text::format_stable;
-use mutirao_wire::{Attempt, ErrorAnswer, ErrorCode, JobId, Json, Permission, ServerId, ServiceName};
+use mutirao_wire::{Attempt, ErrorAnswer, ErrorCode, JobId, JobStatus, Json, Permission, ServerId, ServiceName};
 
 use crate::Transfers;
 use crate::amend::AmendGrant;
@@ -156,9 +156,30 @@ impl Transfers<'_> {
             LinkAction::Amend => self.grant_amendment(rights, request).map(TransferGrant::Amend),
             LinkAction::Variables => self.grant_store_variables(rights, request),
             LinkAction::Look => self.grant_peek(rights, request),
+            LinkAction::Saved => self.record_receipts(rights, request),
             _ if request.inputs => self.grant_inspection(rights, request),
             _ => self.grant_outputs(rights, request),
         }
+    }
+
+    /// Passes a client's receipts to the core, except those for jobs whose outputs it may not read.
+    fn record_receipts(&mut self, rights: &Rights, request: &LinkRequest) -> io::Result<TransferGrant> {
+        if rights.user().is_none() {
+            rights.require(Permission::Read).map_err(to_io_error)?;
+        }
+        if request.receipts.len() > MAX_RECEIPTS {
+            return Err(refused(format!("expected at most {MAX_RECEIPTS} RECEIPTS in a file transfer request")));
+        }
+        for receipt in &request.receipts {
+            let view = self.host.view();
+            if mutirao_http::outputs_of(view, rights, &receipt.job_id, self.now).is_ok()
+                && let Some((_, job)) = JobId::new(&receipt.job_id).and_then(|id| view.files_of(&id, self.now))
+                && (receipt.has_result || job.status != JobStatus::Ok)
+            {
+                self.notify_file_event(Attempt { job_id: job.job_id, attempt: job.attempt }, FileEvent::Saved);
+            }
+        }
+        Ok(TransferGrant::Nothing { wait: false })
     }
 
     /// Grants a client the outputs and checkpoints of the job that the request names.

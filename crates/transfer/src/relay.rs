@@ -220,7 +220,7 @@ impl BorrowerRoute {
                 let answer = ask(worker, &|peer| peer.variables());
                 worker.answer(answer).map(|()| false)
             }
-            LinkAction::Amend | LinkAction::Look => {
+            LinkAction::Amend | LinkAction::Look | LinkAction::Saved => {
                 worker.answer(Err(io::ErrorKind::PermissionDenied.into())).map(|()| false)
             }
             LinkAction::Start => {

@@ -1,9 +1,10 @@
-//! `mutirao batch ls`: the batches of all masters, each with its progress and its size.
+//! `mutirao batch ls`: the batches of all masters, each with its progress, its size, and whether it has unfetched
+//! files.
 
 use std::collections::BTreeMap;
 
 use mutirao_cli_support::CliResult;
-use mutirao_client::batches::{BatchSummary, MasterBatches};
+use mutirao_client::batches::{BatchSummary, MasterBatches, Thoroughness};
 use mutirao_os::PROGRAM;
 use mutirao_wire::batch::BatchQuery;
 use mutirao_wire::time::age_text;
@@ -17,7 +18,20 @@ use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::output::table::{TableColumns, grid_with_optional};
 
 const BATCHES: TableColumns = TableColumns {
-    titles: &["BATCH", "JOBS", "WAITING", "RUNNING", "OK", "FAILED", "CANCELLED", "AGE", "LEFT", "SIZE", "OWNER"],
+    titles: &[
+        "BATCH",
+        "JOBS",
+        "WAITING",
+        "RUNNING",
+        "OK",
+        "FAILED",
+        "CANCELLED",
+        "AGE",
+        "LEFT",
+        "SIZE",
+        "FILES",
+        "OWNER",
+    ],
     numbers: &[1, 2, 3, 4, 5, 6, 7, 8, 9],
     droppable: &[6, 7, 2],
     coloured: None,
@@ -41,8 +55,9 @@ pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> CliResult {
         }
     }
     let sizes = sizes(&summary);
+    let unfetched = summary.batches_with_unfetched_files(Thoroughness::Quick);
     let (lines, batches) = merged_views(summary)?.report_unreachable();
-    let lines = lines.iter().map(|line| with_sizes(line, &sizes)).collect();
+    let lines = lines.iter().map(|line| with_files(line, &sizes, &unfetched)).collect();
     let table = |mut batches: Vec<BatchView>| {
         let has_owners = batches.iter().any(|batch| !batch.owners.is_empty());
 
@@ -52,6 +67,7 @@ pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> CliResult {
             row.extend(grouped(&batch.counts).map(|count| count.to_string()));
             row.push(age_text(batch.age));
             row.extend([remaining(batch), size].map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
+            row.push(if unfetched.contains(&batch.name) { "unfetched" } else { "-" }.to_owned());
             row.push(quote(&batch.owners.join(","), 80));
             row
         };
@@ -63,7 +79,8 @@ pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> CliResult {
         own().filter_map(BatchView::warning).for_each(|warning| eprintln!("{warning}"));
         batches.sort_by_key(|batch| std::cmp::Reverse(batch.age));
         let rows: Vec<_> = batches.iter().map(row).collect();
-        grid_with_optional(&BATCHES, &[("OWNER", has_owners)], &rows, style.viewport()).join("\n")
+        let optional = [("FILES", !unfetched.is_empty()), ("OWNER", has_owners)];
+        grid_with_optional(&BATCHES, &optional, &rows, style.viewport()).join("\n")
     };
     Ok(CommandOutput::answer(Ok((lines, batches)), style, table).print())
 }
@@ -79,12 +96,16 @@ fn sizes(summary: &BatchSummary) -> BTreeMap<BatchName, u64> {
     summary.merged().into_iter().filter_map(size).collect()
 }
 
-/// Adds `BYTES` to each batch in an answer to BATCHES.
-fn with_sizes(line: &str, sizes: &BTreeMap<BatchName, u64>) -> String {
+/// Adds `BYTES` and `UNFETCHED` to the batches in an answer to BATCHES.
+fn with_files(line: &str, sizes: &BTreeMap<BatchName, u64>, unfetched: &[BatchName]) -> String {
     let Ok(mut answer) = serde_json::from_str::<Value>(line) else { return line.to_owned() };
     for batch in answer.get_mut("BATCHES").and_then(Value::as_array_mut).into_iter().flatten() {
-        if let Some(bytes) = batch["NAME"].as_str().and_then(BatchName::new).and_then(|name| sizes.get(&name)) {
+        let Some(name) = batch["NAME"].as_str().and_then(BatchName::new) else { continue };
+        if let Some(bytes) = sizes.get(&name) {
             batch["BYTES"] = (*bytes).into();
+        }
+        if unfetched.contains(&name) {
+            batch["UNFETCHED"] = true.into();
         }
     }
     answer.to_string()

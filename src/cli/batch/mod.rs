@@ -97,7 +97,13 @@ pub(crate) enum BatchCommand {
     /// Mark a batch as fully submitted
     Close(BatchNames),
     /// Remove a batch with its jobs, results and files; running jobs are stopped
-    Rm(BatchNames),
+    Rm {
+        #[command(flatten)]
+        batch: BatchNames,
+        /// Do not ask, even if the batch has files that nobody has fetched
+        #[arg(long)]
+        force: bool,
+    },
     /// Restore your files to what they were before a batch's latest run
     Undo(super::undo::BatchUndoArgs),
     /// Print or save the results of a batch's finished jobs
@@ -222,8 +228,9 @@ pub(crate) fn run(command: BatchCommand) -> CliResult {
         BatchCommand::Resume(batches) => batches.set_paused(false),
         BatchCommand::Set(args) => args.run(),
         BatchCommand::Undo(args) => args.run(),
-        BatchCommand::Rm(all) => all.for_each(Access::Change, "cancel", |batch| {
-            batch.change(confirmation::for_removing, Client::remove_batch, "removed")
+        BatchCommand::Rm { batch, force } => batch.for_each(Access::Change, "cancel", |batch| {
+            let confirm = if force { |_: &_, _: &_| Ok(()) } else { confirmation::for_removing };
+            batch.change(confirm, Client::remove_batch, "removed")
         }),
         BatchCommand::Results { batch, table: true, .. } if batch.name.len() > 1 => {
             Err(CommandError::usage("--table takes one batch, because each has its own columns"))

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_cli_support::{CliResult, ProgramName, credentials};
+use mutirao_client::batches::{BatchSummary, Thoroughness};
 use mutirao_client::question::{CONSENSUS_TIMEOUT, question};
 use mutirao_lab::admission::AdmissionRequest;
 use mutirao_lab::home::LabHome;
@@ -12,7 +13,7 @@ use mutirao_lab::{CredentialError, LabResult, clones, renewal};
 use mutirao_os::PROGRAM;
 use mutirao_supervisor::change::MachineChange;
 use mutirao_supervisor::machine::MachineConfig;
-use mutirao_wire::{Body, JobsAnswer, MembersAction, MembersDone};
+use mutirao_wire::{BatchName, Body, JobsAnswer, MembersAction, MembersDone};
 
 use super::refusal;
 use crate::cli::credentials::CredentialArgs;
@@ -47,6 +48,7 @@ pub(crate) fn run(args: &LeaveArgs) -> CliResult<String> {
         }
         eprintln!("warning: {error}");
     }
+    let unfetched = if role == MemberRole::Master { unfetched_batches(home, &change.after) } else { Some(Vec::new()) };
     let name = change.after.name.clone();
     mutirao_supervisor::shut_down(home, change.after.clone())?;
     let program = ProgramName::invocation();
@@ -64,9 +66,32 @@ pub(crate) fn run(args: &LeaveArgs) -> CliResult<String> {
     // Also remove the seed from which keys are derived. Otherwise, rejoining with the same multi-use invitation would
     // derive the key that was just revoked.
     ["seed", "token", "client.token"].into_iter().for_each(|file| home.remove(file));
-    let kept = home.move_aside()?;
+    let data = change.after.data_dir(home, role);
+    let mut kept = home.move_aside()?;
+    let place = if data.exists() { format!("in {}", data.display()) } else { "there".to_owned() };
+    kept += &match unfetched {
+        None => format!("Any files of jobs that nobody has fetched remain {place}.\n"),
+        Some(batches) if !batches.is_empty() => {
+            let names = Vec::from_iter(batches.iter().map(BatchName::as_str)).join(", ");
+            format!("The unfetched files of these batches remain {place}: {names}.\n")
+        }
+        Some(_) if data.exists() => format!("The data of its {} remains {place}.\n", role.as_str()),
+        Some(_) => String::new(),
+    };
     home.save(&change.after.without_lab())?;
     Ok(format!("Left the lab. {kept}`{program} up` starts a new lab, and `{program} join` joins one."))
+}
+
+/// The batches that have unfetched files at this machine's master. `None` if it cannot be asked.
+fn unfetched_batches(home: &LabHome, machine: &MachineConfig) -> Option<Vec<BatchName>> {
+    if !home.is_running("master") {
+        return None;
+    }
+    CredentialArgs::stored_for(machine.local_address()).load().ok()?;
+    let connection = credentials::connection(&machine.local_address(), CONSENSUS_TIMEOUT);
+    let mut summary = BatchSummary::fetch(&connection, None).ok()?;
+    summary.answers.retain(|answer| answer.address == *connection.address());
+    Some(summary.batches_with_unfetched_files(Thoroughness::Quick))
 }
 
 /// Removes this master from its consensus group, so that the others keep their quorum. Fails if the lab still depends

@@ -377,6 +377,9 @@ mod tests {
             schedule: None,
             lab_only: false,
             is_displaced: false,
+            has_unsaved: false,
+            may_have_unsaved: false,
+            is_unread: false,
         };
         BatchComparison::new(jobs.iter().zip(1..).map(job), KeepPolicy::UnlessFailed)
     }

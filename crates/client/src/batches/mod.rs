@@ -7,6 +7,7 @@ mod open_marks;
 mod owners;
 mod reschedule;
 mod summary;
+mod unfetched;
 mod update;
 mod warnings;
 
@@ -17,6 +18,7 @@ use mutirao_wire::{ErrorCode, JobCounts, JobId, JobOptions, ServiceName, Submit}
 pub use open_marks::OpenBatches;
 pub use owners::current_user;
 pub use summary::{BatchSummary, MasterBatches, jobs_of};
+pub use unfetched::Thoroughness;
 pub(crate) use update::{BatchUpdate, discard_displaced};
 pub(crate) use warnings::UpdateWarnings;
 
@@ -103,8 +105,9 @@ impl Client {
         self.batch_summary(name)?.change(BatchChange::Close { name: name.clone() })
     }
 
-    /// Stops and removes all jobs of a batch, and deletes the files that no other job needs. This is refused while a
-    /// job is waiting for the batch, or a master that holds part of it is unavailable.
+    /// Stops and removes all jobs of a batch, and deletes the files that no other job needs, whether or not they were
+    /// downloaded. This is refused while a job is waiting for the batch, or a master that holds part of it is
+    /// unavailable.
     pub fn remove_batch(&mut self, name: &ServiceName) -> Result<(), Error> {
         let summary = self.batch_summary(name)?;
         summary.check_changeable(name)?;

@@ -242,6 +242,8 @@ impl BatchSummary {
                 job.is_lost,
                 !job.is_outdated,
                 job.schedule.is_some(),
+                !(job.has_unsaved || job.may_have_unsaved),
+                !job.is_unread,
             )
         };
         let mut jobs = Vec::<(&Address, BatchJob)>::new();

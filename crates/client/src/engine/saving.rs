@@ -21,6 +21,7 @@ use super::results::{CollectedJob, CollectedStatus};
 use crate::command_result::{self, exit_code};
 use crate::connection::Connection;
 use crate::files::outputs::{JobOutputs, LinkPool};
+use crate::files::receipts::ReceiptSender;
 use crate::files::replace;
 use crate::files::saved::SavedOutputs;
 
@@ -44,12 +45,20 @@ pub struct JobDescription {
 
 /// The file transfer connections to each master, which stay open from one job to the next.
 #[derive(Default)]
-pub struct FileLinkPools(BTreeMap<Address, Arc<LinkPool>>);
+pub struct FileLinkPools(BTreeMap<Address, (Arc<LinkPool>, Arc<ReceiptSender>)>);
 
 impl FileLinkPools {
     /// Opens a job's outputs on `master`, which must have just reported that job.
     pub fn outputs_of(&mut self, master: &Connection, job: &JobId, result: Option<&Json>) -> JobOutputs {
-        JobOutputs::new(master, job, result, Arc::clone(self.0.entry(master.address().clone()).or_default()))
+        let (pool, receipts) = self.0.entry(master.address().clone()).or_default();
+        let mut outputs = JobOutputs::new(master, job, result, Arc::clone(pool));
+        outputs.receipts = Arc::clone(receipts);
+        outputs
+    }
+
+    /// Waits until the masters know whose files were saved. Dropping the pools does that too.
+    pub(crate) fn flush_receipts(&self) {
+        self.0.values().for_each(|(_, receipts)| receipts.flush());
     }
 }
 

@@ -3,6 +3,7 @@
 //! ```text
 //!   inputs    finds the inputs of jobs;  upload: makes file sets of them;  uploader: sends what a master lacks
 //!   outputs   lists and downloads a job's outputs;  sinks: writes them to hidden files
+//!   receipts  tells a master whose files are all saved
 //!   saved     decides what an output replaces;  journal: records saved outputs;  incidental: unintended inputs
 //!   pending   the outputs that earlier commands have left unsaved
 //!   merge     applies the jobs' changes to the current directory;  guests: those of them that get a warning
@@ -35,6 +36,7 @@ pub mod outputs;
 pub mod pending;
 pub mod private;
 pub mod provenance;
+pub(crate) mod receipts;
 pub mod reproduce;
 pub mod saved;
 mod sinks;

@@ -2,8 +2,10 @@
 //! job's result. If the master is lost, the outputs are fetched from one that has a replica.
 //!
 //! Unless the job has succeeded, its outputs include its newest checkpoint, even before it has finished.
+//!
+//! Once all files of the job are saved through one handle, its master gets a [receipt](super::receipts).
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::HashSet;
 use std::fs;
 use std::io::{self, ErrorKind, Write};
@@ -12,7 +14,7 @@ use std::sync::Arc;
 
 use mutirao_files::attached::{self, OutputsSummary};
 pub use mutirao_files::link::LinkPool;
-use mutirao_files::link::{LinkRequest, ObjectSink, TransferPeer, disconnect_error};
+use mutirao_files::link::{LinkRequest, ObjectSink, Receipt, TransferPeer, disconnect_error};
 use mutirao_files::local::{LocalObjects, supports_symlinks, with_path};
 use mutirao_files::project::{CONFLICTS_DIR, is_cache, is_in_git, outermost};
 use mutirao_files::scan::is_ignore_file;
@@ -22,6 +24,7 @@ use mutirao_wire::setup::is_from_neighbour;
 use mutirao_wire::{Address, JobId, JobRef, Json};
 
 use super::modes::{ModePolicy, directory_limit};
+use super::receipts::ReceiptSender;
 use super::saved::{FileSource, SavedOutputs};
 use super::sinks::{FileSink, OnFileComplete, StreamSink};
 use super::{TransferMeter, open_link, transfer_error};
@@ -49,6 +52,9 @@ pub struct JobOutputs {
     /// Whether this fetches the job's inputs instead of its outputs.
     fetches_inputs: bool,
     listing: OnceCell<io::Result<(Tree, OutputStorage)>>,
+    pub(crate) receipts: Arc<ReceiptSender>,
+    /// The contents that are still to be saved before a receipt is due. `None` until the first is saved.
+    unsaved: RefCell<Option<HashSet<Object>>>,
 }
 
 impl JobOutputs {
@@ -62,6 +68,8 @@ impl JobOutputs {
             pool,
             fetches_inputs: false,
             listing: OnceCell::new(),
+            receipts: Arc::default(),
+            unsaved: RefCell::default(),
         }
     }
 
@@ -183,7 +191,36 @@ impl JobOutputs {
     pub fn copy(&self, file: &FileEntry, out: &mut dyn Write) -> io::Result<()> {
         let mut sink = StreamSink::new(file.content, out);
         self.fetch(&mut sink, 0)?;
-        sink.end()
+        sink.end().inspect(|()| self.on_saved([file.content]))
+    }
+
+    /// The contents of the files that the job itself has written, without the caches of tools.
+    pub(crate) fn own_contents(&self) -> io::Result<HashSet<Object>> {
+        let internal = self.made_by_worker()?;
+        let is_own = |name: &TreePath| !internal.contains(name) && !name.to_path().is_ok_and(|path| is_cache(&path));
+        Ok(self.tree()?.files().filter(|(name, _)| is_own(name)).map(|(_, file)| file.content).collect())
+    }
+
+    /// Records that the user has these contents, and sends the receipt if they are the last ones.
+    fn on_saved(&self, contents: impl IntoIterator<Item = Object>) {
+        let mut unsaved = self.unsaved.borrow_mut();
+        let has_no_files = || OutputsSummary::from_result(&self.result).is_some_and(|summary| summary.count == 0);
+        if self.fetches_inputs || unsaved.as_ref().map_or_else(has_no_files, HashSet::is_empty) {
+            return;
+        }
+        let Some(mut left) = unsaved.take().or_else(|| self.own_contents().ok()) else { return };
+        contents.into_iter().for_each(|content| _ = left.remove(&content));
+        if unsaved.insert(left).is_empty() {
+            let receipt = Receipt { job_id: self.job.to_string(), has_result: self.result.as_str() != "null" };
+            self.receipts.send(receipt, &self.master, &self.pool);
+        }
+    }
+
+    /// Records that a merge has written these of the job's outputs. After a success, it has also accounted for the rest.
+    pub(super) fn on_merged<'n>(&self, written: impl Iterator<Item = &'n TreePath>, is_ok: bool) {
+        let written = HashSet::<_>::from_iter(written);
+        let files = self.tree().into_iter().flat_map(Tree::files).filter(|(name, _)| is_ok || written.contains(name));
+        self.on_saved(files.map(|(_, file)| file.content));
     }
 
     /// Saves output files under paths that the user has named. A failure does not stop the other files, and the error
@@ -244,6 +281,7 @@ impl JobOutputs {
                 saved.files.install(partial, FileVersion::Absent, OldVersionPolicy::Trash).map(drop)
             })
         })?;
+        self.on_saved([file.content]);
         Ok(true)
     }
 
@@ -257,6 +295,7 @@ impl JobOutputs {
             let has_new_mode = old.is_some() && name().is_some_and(|name| summary.has_new_mode(&name));
             modes.saved(file, has_new_mode, old, present)
         };
+        let contents = Vec::from_iter(files.iter().map(|(_, file)| file.content));
         let missing = files.into_iter().filter(|(destination, file)| {
             !saved.is_up_to_date(destination, file, |old| mode(&destination.path, file, Some(old), old))
         });
@@ -264,7 +303,9 @@ impl JobOutputs {
             let path = partial.destination().path.clone();
             partial.complete(file.modified, |old, present| mode(&path, file, old, present))?;
             saved.install(partial, file.modified)
-        })
+        })?;
+        self.on_saved(contents);
+        Ok(())
     }
 
     /// Downloads output files to hidden temporary files, and passes each to `finish`.

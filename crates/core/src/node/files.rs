@@ -40,6 +40,8 @@ pub enum FileEvent {
     Lost,
     /// The job has finished, and a client has downloaded its outputs.
     Fetched,
+    /// The job has ended, and a client has reported that it has saved all its files.
+    Saved,
     /// The job's [evictable](super::CoreView::evictable) result is being deleted to free disk space.
     Evicted,
     /// The worker has downloaded or uploaded this many bytes in one large transfer.
@@ -101,6 +103,10 @@ impl JobHandler<'_> {
             FileEvent::Fetched => {
                 let Some(number) = self.queue.number(&attempt.job_id) else { return };
                 return self.queue.mark_fetched(number, now);
+            }
+            FileEvent::Saved => {
+                let Some(number) = self.queue.number(&attempt.job_id) else { return };
+                return self.queue.mark_saved(number, now);
             }
             FileEvent::AwaitsSpace => self.files.full_until = now + DISK_FULL_TTL,
             FileEvent::AwaitsCheckpoint => {

@@ -47,6 +47,20 @@ pub enum LinkAction {
     Look,
     /// Asks whether to fetch some objects from another worker.
     Source,
+    /// Reports that a client has saved all files of some jobs.
+    Saved,
+}
+
+/// The maximum number of receipts in one request.
+pub const MAX_RECEIPTS: usize = 1000;
+
+/// A client's report that it has saved all files of a job.
+#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub struct Receipt {
+    pub job_id: String,
+    /// Whether the client knew the job's result. Otherwise the files may be a checkpoint, which a result has superseded.
+    pub has_result: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -100,6 +114,9 @@ pub struct LinkRequest {
     /// With `VARIABLES` and no transfer token: the name of a new set, and the variables to store in it.
     #[serde(skip_serializing_if = "is_default")]
     pub variables: Option<(String, InheritedVariables)>,
+    /// With `SAVED`: the jobs whose files are saved.
+    #[serde(skip_serializing_if = "is_default")]
+    pub receipts: Vec<Receipt>,
     /// With `LOOK`: what to read from the running job's directory.
     #[serde(rename = "LOOK", skip_serializing_if = "is_default")]
     pub peek: PeekQuery,

@@ -28,7 +28,7 @@ pub use bulk::BulkPermit;
 use compression::{FrameDecoder, FrameEncoder};
 pub use messages::{
     FetchRoute, ForwardedFetchState, ForwarderInfo, ForwarderReferral, HasPlainInputs, InputAmendment, LinkAction,
-    LinkAnswer, LinkRequest, ObjectPart, parts_size,
+    LinkAnswer, LinkRequest, MAX_RECEIPTS, ObjectPart, Receipt, parts_size,
 };
 use mutirao_transport::Certificates;
 use mutirao_transport::blocking::BlockingStream;

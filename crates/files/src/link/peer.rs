@@ -162,6 +162,11 @@ impl<'a> TransferPeer<'a> {
         self.request(LinkAction::Variables)
     }
 
+    /// Hands over the receipts for saved files.
+    pub fn saved(&self) -> io::Result<LinkAnswer> {
+        self.request(LinkAction::Saved)
+    }
+
     /// Lists or reads the files of a running job.
     pub fn peek(&self) -> io::Result<LinkAnswer> {
         self.request(LinkAction::Look)

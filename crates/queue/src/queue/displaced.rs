@@ -55,6 +55,7 @@ impl Queue {
             // The update has deleted or overwritten the client's copy of the outputs, so they no longer count as
             // fetched.
             stored.is_fetched = false;
+            stored.saved_attempt = None;
             self.batches.add(number, job);
         });
         self.add_to_index(number);

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use mutirao_files::attached::{self, OutputsSummary, Replacements};
 use mutirao_files::link::TransferPeer;
 use mutirao_files::local::is_noexec;
+use mutirao_files::project::is_cache;
 use mutirao_files::store::Folder;
 use mutirao_files::worker::{Checkout, RunOutputs};
 use mutirao_files::{TreePath, listing, refused};
@@ -87,7 +88,8 @@ pub(super) fn deliver(
     }
     outputs.left_behind.extend(workspace.project.get().into_iter().flat_map(JobProject::lost));
     checkout.add_internal(&mut outputs, OUTPUT_FILE);
-    let count = outputs.tree.iter().filter(|(_, node)| !node.is_directory()).count();
+    let is_counted = |name: &TreePath| !name.to_path().is_ok_and(|path| is_cache(&path));
+    let count = outputs.tree.iter().filter(|(name, node)| !node.is_directory() && is_counted(name)).count();
     if let Outcome::Ok(result) = outcome {
         check_expected(expected, checkout, &mut outputs, result);
         if result.as_str().len() > MAX_JSON_BYTES {

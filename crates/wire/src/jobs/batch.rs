@@ -89,6 +89,8 @@ declare! {
         /// `DISPLACED`: also list the jobs that an update removed from the batch but kept, so that they can be
         /// restored.
         pub with_displaced: bool = "DISPLACED" as Sparse,
+        /// `UNSAVED`: only the jobs with `UNSAVED` or `MAYBE_UNSAVED`.
+        pub only_unsaved: bool = "UNSAVED" as Sparse,
     }
 
     /// The information that a client needs to decide whether an update keeps a job in its batch.
@@ -118,6 +120,12 @@ declare! {
         pub lab_only: bool = "LAB_ONLY" as Sparse,
         /// `DISPLACED`: an update removed the job from the batch, and a later update may restore it.
         pub is_displaced: bool = "DISPLACED" as Sparse,
+        /// `UNSAVED`: the job has written files, and no client has reported that it has saved them all.
+        pub has_unsaved: bool = "UNSAVED" as Sparse,
+        /// `MAYBE_UNSAVED`: the same, but only the list of the job's outputs tells whether it has written any.
+        pub may_have_unsaved: bool = "MAYBE_UNSAVED" as Sparse,
+        /// `UNREAD`: the job has succeeded, and no client has got its result.
+        pub is_unread: bool = "UNREAD" as Sparse,
     }
 
     /// A job's new position among the inputs of its batch.
@@ -224,6 +232,7 @@ impl BatchQuery {
             wants_size: false,
             wants_check: false,
             with_displaced: false,
+            only_unsaved: false,
         }
     }
 }

@@ -94,6 +94,8 @@ declare! {
         pub displaced_from: Option<BatchName> = "DISPLACED_FROM" as NameField,
         /// `FETCHED`: a client has received the job's outputs.
         pub is_fetched: bool = "FETCHED" as Sparse,
+        /// `SAVED`: a client has reported that it has saved all files of this attempt.
+        pub saved_attempt: Option<u32> = "SAVED",
     }
 
     /// The source of a replicated job.

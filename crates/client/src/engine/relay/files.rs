@@ -253,6 +253,10 @@ pub(super) fn serve(shared: &SharedRelay, requests: &Receiver<Vec<u8>>, files: U
         let outcome = request.and_then(|request| serve_with_retries(shared, &request, &mut links, &mut collector));
         let mut answer = outcome.unwrap_or_else(|error| json!({"ERROR": "FAILED", "DETAIL": error.to_string()}));
         answer["ID"] = fields["ID"].clone();
+        // The program may exit as soon as it has the last answer.
+        if requests.is_empty() {
+            links.flush_receipts();
+        }
         shared.emit(&answer);
     }
 }

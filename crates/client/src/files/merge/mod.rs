@@ -208,6 +208,7 @@ impl OutputMerge {
         }
         if edited.is_some() {
             self.record_merged(plan, &attached);
+            outputs.on_merged(plan.writes.iter().map(|write| &write.name), is_ok);
             if !discarded.is_empty() {
                 remove_conflict_folder(id, saved);
             }

@@ -104,6 +104,7 @@ impl BatchEditor<'_> {
         let prefix = query.key_prefix.as_deref().unwrap_or_default();
         let members = self.reader().jobs_of(&query.name, after);
         let wanted = members.filter(|(_, job)| job.key.as_deref().unwrap_or("").starts_with(prefix));
+        let wanted = wanted.filter(|(_, job)| !query.only_unsaved || job.has_unsaved_files() != Some(false));
         let mut numbers = BTreeSet::from_iter(wanted.map(|(number, _)| number).take(PAGE_SIZE + 1));
         if query.with_displaced {
             let displaced = self.reader().displaced_jobs(&query.name, after);
@@ -123,6 +124,7 @@ impl BatchEditor<'_> {
         let is_current = if is_lost { Some(false) } else { self.has_current_outputs(number) };
         let job = self.table.get(number)?;
         let options = job.options()?;
+        let has_unsaved = job.has_unsaved_files();
         Some(BatchJob {
             job_id: self.ids.id(number),
             // Report a failure even before it is durable. Otherwise `--update` would see an unfinished job, and keep it
@@ -137,6 +139,9 @@ impl BatchEditor<'_> {
             schedule: None,
             lab_only: options.lab_only && !job.shown_status().is_some_and(JobStatus::is_ended),
             is_displaced: job.displaced_from().is_some(),
+            has_unsaved: has_unsaved == Some(true),
+            may_have_unsaved: has_unsaved.is_none(),
+            is_unread: job.is_unread(),
         })
     }
 }

@@ -151,3 +151,31 @@ fn after_any_waits_for_all_jobs_to_finish_and_survives_a_cancelled_dependency() 
     harness.settle_all();
     assert_eq!(harness.status(any), JobStatus::Delayed);
 }
+
+#[test]
+fn files_are_unsaved_until_a_client_reports_those_of_the_last_attempt() {
+    let mut harness = QueueHarness::durable();
+    let with_files =
+        |count| Outcome::Ok(Json::trusted(format!(r#"{{"mutirao.files":{{"COUNT":{count},"LISTING":""}}}}"#)));
+    let [written, empty, retried] = [with_files(1), with_files(0), failed_permanently("exit code 1")].map(|outcome| {
+        let options = JobOptions { batch: Some(name("b")), files: Some(name("set")), ..JobOptions::default() };
+        let Ok(SubmitResult::New(number)) = harness.queue.submit_with(job("work"), Some(&options), harness.now) else {
+            panic!("the job is refused")
+        };
+        harness.settle_all();
+        harness.run_to(number, outcome);
+        number
+    });
+    let unsaved = |harness: &mut QueueHarness| {
+        let page = harness.queue.batch(&BatchQuery { only_unsaved: true, ..BatchQuery::first_page(&name("b")) });
+        Vec::from_iter(page.jobs.iter().map(|job| (harness.queue.number(&job.job_id).unwrap(), job.has_unsaved)))
+    };
+    [written, empty].into_iter().for_each(|number| harness.queue.on_result_sent(number, true, harness.now));
+    assert_eq!(unsaved(&mut harness), [(written, true), (retried, false)]);
+    [written, retried].into_iter().for_each(|number| harness.queue.mark_saved(number, harness.now));
+    assert_eq!(unsaved(&mut harness), []);
+    harness.queue.kick(retried, harness.now).unwrap();
+    harness.settle_all();
+    harness.run_to(retried, with_files(1));
+    assert_eq!(unsaved(&mut harness), [(retried, true)]);
+}
