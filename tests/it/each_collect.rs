@@ -114,7 +114,7 @@ fn an_update_knows_its_outputs_and_links_after_a_rename() {
     let ana = project();
     let update = "node each --batch u --update --input edit --output out/{} 'echo {} > out/{}' :::";
     ana.ok(&format!("cd p; {update} 1 2; ln -s .. up; node each --input edit --output . 'ln -s up/x l #' ::: 1"));
-    assert_eq!(ana.ok(&format!("mv p q; cd q; {update} 1 2>/dev/null; ls out")), "1");
+    assert!(ana.ok(&format!("mv p q; cd q; {update} 1 2>&1")).contains(r#"no longer has: "out/2""#));
     ana.fails("touch x; cd q; node submit --wait --input l -- true", "a job has returned the symbolic link");
 }
 

@@ -359,18 +359,36 @@ fn a_failed_job_only_adds_files_until_a_retry_repairs_it() {
 }
 
 #[test]
-fn an_update_removes_old_outputs_but_not_the_last_copy_of_an_input() {
+fn an_update_keeps_and_counts_the_outputs_that_the_batch_no_longer_has() {
     let project = MergeProject::new();
     let update = r#"$M --batch x --update "cp {} {}.out; echo ran >> $PWD/../runs" :::"#;
     project.sh(0, &format!("{update} a b && {update} a b && {update} a"));
-    assert_eq!(project.sh(0, "ls *.out; cat ../runs"), "a.out ran ran");
-    project.sh(0, "$0 batch undo x && test -e b.out");
     assert_contains(
         &project.sh(0, &format!("{update} a")),
-        r#"no longer outputs of the batch: "b.out"; `node batch undo x`"#,
+        r#"1 earlier output in place that the batch no longer has: "b.out""#,
     );
-    project.sh(0, "$M --batch x ::: 'cat a.out'");
+    assert_eq!(project.sh(0, "ls *.out; cat ../runs"), "a.out b.out ran ran");
+    project.sh(0, &format!("rm b; {update} a; cat b.out; echo 2 > b"));
     project.sh(0, "for x in a b; do $M --batch y --update 'mv {} {}.moved' ::: $x; done; cat a.moved b.moved");
+}
+
+#[test]
+fn an_update_sends_the_outputs_that_its_command_names_and_is_not_outdated_by_its_own() {
+    let project = MergeProject::new();
+    let update = |line: &str| project.sh(0, &format!("$M --batch x --update {line}"));
+    let steps = [
+        "'cp {} {}.n' ::: d/c.out",
+        "'cat d/*.out > {}.n' ::: d/c.out",
+        "'cat $(find d -name c.o*) > {}' ::: d/c.out.n",
+    ];
+    for (step, value) in steps.into_iter().flat_map(|step| [(step, "one"), (step, "two")]) {
+        update(&format!("'echo {value} > {{}}.out' ::: d/c"));
+        update(step);
+        assert_eq!(project.sh(0, "cat d/c.out d/c.out.n"), format!("{value} {value}"), "{step}");
+        assert_contains(&update(step), "1 kept, 0 to run");
+    }
+    update("gzip ::: d/c.out");
+    assert_eq!(project.sh(0, "ls d"), "c c.out.gz c.out.n");
 }
 
 /// Takes `MUTIRAO_SIM_SEED`.

@@ -174,20 +174,24 @@ fn a_file_that_jobs_rewrite_stays_the_users_and_an_edit_during_the_job_is_kept()
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn an_update_removes_its_own_unchanged_leftovers_and_nothing_else() {
+fn an_update_removes_only_the_folders_of_jobs_that_run_again() {
     let fixture = UserFilesFixture::new();
     let split = "node submit --batch split --update --input n --output-dir $to -- split -l 1 n";
     fixture.ok(&format!("seq 4 > n; for to in copy parts; do {split}; done; echo mine | tee parts/xad parts/notes"));
     fixture.ok("node submit --batch other --output-dir parts -- sh -c 'echo 3 > xac'");
-    assert_eq!(fixture.ok(&format!("seq 1 > n; to=parts; {split}; ls parts")), "notes\nxaa\nxac\nxad\n");
+    assert_eq!(fixture.ok(&format!("seq 1 > n; to=parts; {split}; ls parts")), "notes\nxaa\nxab\nxac\nxad\n");
     assert_eq!(fixture.ok("cat copy/*"), "1\n2\n3\n4\n");
 
     let each = "node each --batch b --update --output-dir jobs --output out/{}";
     fixture.ok(&format!(
         "{each} 'mkdir out/{{}}; touch out/{{}}/x' ::: a b; for job in jobs/*; do touch $job/notes; done"
     ));
-    fixture.ok(&format!("{each} 'touch out/{{}}' ::: a"));
-    assert_eq!(fixture.ok("find out; ls jobs/* | grep -e notes -e exit | sort"), "out\nout/a\nexit\nnotes\nnotes\n");
+    let again = format!("{each} 'mkdir out/{{}}; touch out/{{}}/y' ::: a");
+    fixture.assert_stderr(&again, 0, "2 earlier outputs in place that the batch no longer has");
+    assert_eq!(
+        fixture.ok("echo out/*/*; ls jobs/* | grep -e notes -e exit | sort | xargs"),
+        "out/a/x out/a/y out/b/x\nexit exit notes notes\n"
+    );
 }
 
 #[test]
@@ -198,8 +202,8 @@ fn saved_outputs_and_caches_are_no_inputs_unless_they_are_named() {
     let list = format!("{each} 'ls out | tee out/{{}}' ::: a 'b c'");
     fixture.ok(&format!("mkdir .git; {list}; mkdir __pycache__; touch .git/index __pycache__/m.pyc"));
     fixture.assert_stderr(&list, 0, "2 kept");
-    assert_eq!(fixture.ok(&format!("{each} 'ls out; cp \"out/b c\" out/{{}}' ::: d")), "b c\n");
-    assert_eq!(fixture.ok("ls out"), "b c\nd\n");
+    assert_eq!(fixture.ok(&format!("{each} 'ls out; cp \"out/b c\" out/{{}}' ::: d")), "a\nb c\n");
+    assert_eq!(fixture.ok("ls out"), "a\nb c\nd\n");
     let submit = "node submit --batch one --update --input . --output new/list -- ls";
     fixture.assert_stderr(&format!("{submit} && {submit}"), 0, "1 kept");
     let file =

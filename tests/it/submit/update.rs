@@ -24,7 +24,7 @@ fn an_update_says_what_changes_and_a_dry_run_only_says_it() {
     assert_contains(&fixture.exits(0, &with("--update"), "4\n3\n1\n").1, "2 kept, 1 to run (1 new), 1 to remove");
     let table = fixture.node("batch results b --table");
     assert_eq!(String::from_iter(table.lines().skip(1).map(|row| &row[..1])), "431");
-    assert_eq!(fs::read_dir(fixture.directory.path().join("out")).unwrap().count(), 3);
+    assert_eq!(fs::read_dir(fixture.directory.path().join("out")).unwrap().count(), 4);
     assert_contains(&fixture.exits(0, &with("--update --again"), "4\n").1, "0 kept");
     assert_contains(&fixture.exits(0, &with(""), "4\n").1, "already has jobs");
 }
@@ -36,7 +36,7 @@ fn an_outdated_folder_that_was_saved_without_a_record_is_set_aside() {
     let out = fixture.directory.path().join("out");
     fixture.exits(0, "each --batch b --update --output-dir first echo", "old\n");
     fs::rename(fixture.directory.path().join("first"), &out).unwrap();
-    let (_, output) = fixture.exits(0, "each --batch b --update --output-dir out echo", "new\n");
+    let (_, output) = fixture.exits(0, "each --batch b --update --output-dir out 'echo new; : {}'", "old\n");
     assert!(output.contains("is set aside") && !output.contains("other jobs"), "{output}");
     let mut folders = Vec::from_iter(fs::read_dir(out).unwrap().flatten().map(|folder| {
         let is_hidden = folder.file_name().to_string_lossy().starts_with('.');

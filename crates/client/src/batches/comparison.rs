@@ -172,6 +172,8 @@ pub(crate) struct BatchComparison {
     /// Maps job ids to indexes in `existing`. Built on first use.
     indexes: Option<BTreeMap<JobId, usize>>,
     pub(super) to_remove: Vec<JobId>,
+    /// The jobs that are removed although no new one takes their place.
+    pub(super) dropped: BTreeSet<JobId>,
     /// Jobs that an earlier update removed but whose results were retained, and that the current update restores to the
     /// batch.
     pub(super) to_restore: Vec<JobId>,
@@ -346,6 +348,8 @@ impl BatchComparison {
     pub(crate) fn finish(&mut self, is_full_update: bool) -> UpdateReport {
         if is_full_update {
             self.report.removed = self.unclaimed.len();
+            let unclaimed = self.unclaimed.iter().filter_map(|(_, Reverse(index))| self.existing[*index].as_ref());
+            self.dropped = unclaimed.map(|job| job.job_id.clone()).collect();
         } else {
             self.unclaimed.iter().for_each(|(_, Reverse(index))| self.existing[*index] = None);
         }

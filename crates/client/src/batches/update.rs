@@ -32,7 +32,7 @@ pub(crate) struct BatchUpdate {
     pub(crate) summary: BatchSummary,
     query: BatchQuery,
     pub(crate) comparison: BatchComparison,
-    /// The jobs removed from the batch so far.
+    /// The jobs removed from the batch so far because others replace them.
     pub(crate) removed: Vec<JobId>,
     pub(crate) warnings: UpdateWarnings,
     /// Whether the masters keep removed results, so that a later update can restore them.
@@ -116,7 +116,7 @@ impl BatchUpdate {
     pub(crate) fn flush(&mut self) -> Result<(), Error> {
         self.comparison.rescheduling.flush(&self.summary, &self.query.name)?;
         self.warnings.before_removing(&self.comparison.to_remove);
-        let BatchComparison { to_remove, to_restore, moves, .. } = &mut self.comparison;
+        let BatchComparison { to_remove, to_restore, moves, dropped, .. } = &mut self.comparison;
         while !to_remove.is_empty() || !to_restore.is_empty() || !moves.is_empty() {
             // Remove the newest jobs first. Otherwise each freed slot would start a job that is about to be removed.
             let remove = to_remove.split_off(to_remove.len().saturating_sub(JOBS_PER_REQUEST));
@@ -132,7 +132,7 @@ impl BatchUpdate {
                 undo,
                 reschedule: None,
             })?;
-            self.removed.extend(remove);
+            self.removed.extend(remove.into_iter().filter(|job| !dropped.contains(job)));
         }
         Ok(())
     }

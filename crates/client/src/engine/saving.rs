@@ -121,9 +121,6 @@ pub fn save_folder(
     saved: &SavedOutputs,
 ) -> io::Result<()> {
     let folder = folder_of(dir, job.id);
-    if job.result.is_none() {
-        saved.protect(&folder);
-    }
     if matches!(job.status, CollectedStatus::Forgotten | CollectedStatus::Unknown) && folder.exists() {
         return Ok(());
     }

@@ -1,36 +1,67 @@
 //! Handles files that are in an input directory without being meant as inputs.
 //!
-//! Unchanged outputs of the same batch are not uploaded. Tool caches are uploaded. `--update` ignores both when it
-//! checks whether the inputs have changed. A file that an option or the command names always counts as an input.
+//! | The file is | Sent | Compared by `--update` |
+//! |---|---|---|
+//! | a tool's cache | yes | only if the command has its very name |
+//! | an unchanged output of the batch | if it is [named](super::naming), or in a directory of `--input` | no, so that a command never outdates itself |
+//! | the same, left by another command of the batch | the same | if it is sent, as that command left it |
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use mutirao_files::project::{is_cache, outermost};
-use mutirao_files::{Object, Tree, TreeNode, TreePath};
+use mutirao_files::{FileEntry, Object, Tree, TreeNode, TreePath};
 use mutirao_wire::Json;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{appended_paths, possible_paths};
 
 use super::inputs::{Exclusions, InputFiles};
+use super::naming::{CommandNames, name_for};
 use super::saved::SavedOutputs;
 use crate::project::Project;
 use crate::user_files::canonical;
 
-/// Files that are not treated as inputs unless a command names them, each with its canonical path.
+/// Files and directories that are not treated as inputs unless a command names them.
 #[derive(Default)]
-pub struct IncidentalFiles(HashMap<TreePath, PathBuf>);
+pub struct IncidentalFiles {
+    caches: HashMap<TreePath, IncidentalFile>,
+    outputs: BTreeMap<TreePath, IncidentalFile>,
+}
+
+/// An entry of [`IncidentalFiles`].
+#[derive(Clone)]
+pub struct IncidentalFile {
+    name: TreePath,
+    /// The name and the local path of the input that contains it.
+    input: (TreePath, PathBuf),
+    is_directory: bool,
+    /// What stands for it in comparisons. `None` if its content does.
+    stand_in: Option<StandIn>,
+}
+
+/// What `--update` compares in place of an input that is an output of the same batch.
+#[derive(Clone, Copy)]
+pub(super) enum StandIn {
+    /// A directory still counts if one of its entries does.
+    Nothing,
+    Content(Object),
+}
 
 impl InputFiles {
     /// Finds the innermost input path given by the user that contains this entry. Returns its local path, and the
     /// entry's path relative to it.
     pub(super) fn source_of(&self, name: &TreePath) -> Option<(&Path, PathBuf)> {
+        let top = self.input_above(name);
+        Some((self.named.get(&top)?, name.relative_to(&top).to_path().ok()?))
+    }
+
+    fn input_above(&self, name: &TreePath) -> TreePath {
         let mut top = name.clone();
         while !top.is_empty() && !self.named.contains_key(&top) {
             top = top.parent();
         }
-        Some((self.named.get(&top)?, name.relative_to(&top).to_path().ok()?))
+        top
     }
 
     /// The input entries that `--update` checks for changes.
@@ -44,18 +75,25 @@ impl InputFiles {
                 tree.remove(name);
             }
         }
+        for (name, stand_in) in self.stand_ins.iter().rev() {
+            let is_removed = tree.descendants(name).next().is_none() && tree.remove(name).is_some();
+            if let (true, StandIn::Content(content)) = (is_removed, stand_in) {
+                tree.insert(name.clone(), TreeNode::File(FileEntry::plain(*content))).expect("it had this name");
+            }
+        }
         tree
     }
 
-    /// Removes the batch's own unchanged outputs from the inputs, and records the real inputs in `saved`. Returns the
-    /// removed files and any tool caches.
+    /// Removes the batch's own unchanged outputs from the inputs, unless all jobs of an update name them, and records
+    /// the real inputs in `saved`. Returns the removed entries and any tool caches.
     pub fn exclude_saved_outputs(&mut self, saved: &SavedOutputs) -> IncidentalFiles {
         let mut incidental = IncidentalFiles::default();
         if !saved.may_overlap_inputs() {
             return incidental;
         }
+        let common_names = saved.common_names();
         let mut real_dirs = HashMap::new();
-        let mut own = Vec::new();
+        let mut stand_ins = BTreeMap::new();
         for (name, node) in self.scan.tree.iter() {
             let Some((input, within)) = self.source_of(name) else { continue };
             let is_named = self.named.contains_key(name);
@@ -70,21 +108,36 @@ impl InputFiles {
                 TreeNode::File(file) => Some(file.content),
                 TreeNode::Link(text) => Some(Object::of(text)),
             };
-            let is_own = !is_named && saved.is_batch_output(&path, content);
-            if is_own {
-                own.push(name.clone());
-            }
-            match content {
-                Some(_) if is_own || is_cache(&within) => _ = incidental.0.insert(name.clone(), path),
-                Some(content) => saved.record_input(path, content, is_named),
-                None => {}
+            let file = |stand_in| IncidentalFile {
+                name: name.clone(),
+                input: (self.input_above(name), input.to_owned()),
+                is_directory: node.is_directory(),
+                stand_in,
+            };
+            if !is_named && saved.is_batch_output(&path, content) {
+                let stand_in = saved.inherited_version(&path).map_or(StandIn::Nothing, StandIn::Content);
+                if saved.is_update && (!self.input_above(name).is_empty() || common_names.includes(name)) {
+                    stand_ins.insert(name.clone(), stand_in);
+                } else {
+                    incidental.outputs.insert(name.clone(), file(Some(stand_in)));
+                }
+            } else if let Some(content) = content {
+                if is_cache(&within) {
+                    incidental.caches.insert(name.clone(), file(None));
+                } else {
+                    saved.record_input(path, content, is_named);
+                }
             }
         }
-        for name in own.iter().rev() {
-            if self.scan.tree.descendants(name).next().is_none() {
-                self.scan.tree.remove(name);
+        for name in Vec::from_iter(incidental.outputs.keys().rev().cloned()) {
+            if self.scan.tree.descendants(&name).next().is_none() {
+                self.scan.tree.remove(&name);
+            } else {
+                incidental.outputs.remove(&name);
+                stand_ins.insert(name, StandIn::Nothing);
             }
         }
+        self.stand_ins = stand_ins;
         let contents: HashSet<_> = self.scan.tree.files().map(|(_, file)| file.content).collect();
         self.scan.local.files.retain(|content, _| contents.contains(content));
         incidental
@@ -102,32 +155,62 @@ impl InputFiles {
     }
 
     /// Adds the files returned by [`IncidentalFiles::named`] to the inputs.
-    pub fn add_named(&mut self, files: Vec<(TreePath, PathBuf)>, saved: &SavedOutputs) -> io::Result<()> {
-        for (name, path) in files {
-            if !self.named.contains_key(&name) {
-                self.root = None;
-                self.original_digest = None;
-                self.scan.add(name.clone(), Path::new(""), &path, &Exclusions::default())?;
-                saved.protect(&path);
-                self.named.insert(name, path);
+    pub fn add_named(&mut self, files: Vec<IncidentalFile>) -> io::Result<()> {
+        let had_inputs = !self.named.is_empty();
+        for IncidentalFile { name, input: (top, input), is_directory, stand_in } in files {
+            if self.named.contains_key(&name) {
+                continue;
             }
+            self.root = None;
+            self.original_digest = None;
+            self.private.take();
+            let above = std::iter::successors(Some(name.parent()), |dir| Some(dir.parent()));
+            for dir in above.take_while(|dir| !dir.is_empty() && self.scan.tree.get(dir).is_none()) {
+                self.stand_ins.insert(dir, StandIn::Nothing);
+            }
+            let path = input.join(name.relative_to(&top).to_path()?);
+            if is_directory {
+                self.scan.tree.insert(name.clone(), TreeNode::DIRECTORY)?;
+            } else {
+                self.scan.add(name.clone(), Path::new(""), &path, &Exclusions::default())?;
+            }
+            match stand_in {
+                // The file stays an entry of its directory, so that a private one is kept from neighbours.
+                Some(stand_in) => {
+                    self.stand_ins.insert(name, stand_in);
+                    self.named.entry(top).or_insert(input);
+                }
+                None => _ = self.named.insert(name, path),
+            }
+        }
+        // The first run of the job had no files of its own, and so had no digest.
+        if !had_inputs && !self.stand_ins.is_empty() && self.compared().is_empty() {
+            self.original_digest = Some(String::new());
         }
         Ok(())
     }
 }
 
 impl IncidentalFiles {
-    /// The incidental files that a job's parameters refer to. With `--update`, earlier versions of the job's own
-    /// `outputs` are left out, so that the results are the same as in a run from scratch.
-    pub fn named(&self, params: &Json, outputs: &[TreePath], saved: &SavedOutputs) -> Vec<(TreePath, PathBuf)> {
-        if self.0.is_empty() {
+    /// The incidental files that a job's parameters name. `outputs` are the paths that the job is known to write, of
+    /// which the empty one stands for all.
+    pub fn named(&self, params: &Json, outputs: &[TreePath], saved: &SavedOutputs) -> Vec<IncidentalFile> {
+        if self.caches.is_empty() && self.outputs.is_empty() {
             return Vec::new();
         }
-        let mut names = named_paths(params, false);
-        if saved.is_update {
-            names.retain(|name| !outputs.iter().any(|output| name == output || name.is_below(output)));
+        let names = CommandNames::of_job(params);
+        let is_written = |name: &TreePath| outputs.iter().any(|output| name == output || name.is_below(output));
+        let is_compared = |name: &TreePath| names.has(name) && !(saved.is_update && is_written(name));
+        let caches = names.paths().filter(|name| is_compared(name)).filter_map(|name| self.caches.get(name));
+        let mut files = Vec::from_iter(caches.cloned());
+        for (name, file) in names.select(&self.outputs) {
+            let is_output_of_other_job = !file.is_directory && is_compared(name);
+            files.push(IncidentalFile {
+                stand_in: if is_output_of_other_job { None } else { file.stand_in },
+                ..file.clone()
+            });
         }
-        names.iter().filter_map(|name| Some((name.clone(), self.0.get(name)?.clone()))).collect()
+        files
     }
 }
 
@@ -137,11 +220,6 @@ pub fn named_paths(params: &Json, with_overwritten: bool) -> Vec<TreePath> {
     let words = spec.strings_without_outputs().into_iter().flat_map(|text| possible_paths(text, with_overwritten));
     let project = spec.project.as_ref().map(Project::of_job);
     words.filter_map(|word| name_for(&word, project.as_ref())).filter(|name| !name.is_empty()).collect()
-}
-
-/// The name in a job's directory of a path in its command.
-fn name_for(word: &str, project: Option<&Project>) -> Option<TreePath> {
-    project.map_or_else(|| TreePath::from_path(Path::new(word)), |project| project.name_of(Path::new(word)))
 }
 
 /// The local directories into which a merged job's shell line seems to write: those above a path that is new or an

@@ -1,7 +1,7 @@
 //! Finds the input files and directories of jobs, and assigns each the path under which a job sees it. Anything that
 //! cannot be sent causes an error before the upload starts.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -17,6 +17,7 @@ use mutirao_wire::files::{PARAMS_FILE, PARAMS_MARK, STDIN_FILE};
 use mutirao_wire::text::TextDecoder;
 
 use super::compiled::CompiledInput;
+use super::incidental::StandIn;
 use super::{bundle, format_paths, is_dash, note};
 use crate::user_files::links;
 
@@ -38,6 +39,8 @@ pub struct InputFiles {
     pub(super) root: Option<Object>,
     /// The files and directories that the user named, with their local paths.
     pub(super) named: HashMap<TreePath, PathBuf>,
+    /// What is compared in place of the entries that are outputs of the same batch.
+    pub(super) stand_ins: BTreeMap<TreePath, StandIn>,
     /// The directory at which the relative paths that the user named start. Empty for the current one.
     pub(super) base: PathBuf,
     /// The digest that these inputs had before `--output .` merged the jobs' own changes into them.
@@ -222,10 +225,12 @@ impl InputFiles {
     pub(crate) fn fingerprints(&self) -> impl Iterator<Item = (String, u64)> {
         let mut compared = self.compared();
         compared.remove(&bundle::installer().parent().child(bundle::ORDER_FILE.as_ref()));
-        self.scan.tree.files().filter(move |(name, _)| compared.get(name).is_some()).map(|(name, file)| {
+        self.scan.tree.files().filter_map(move |(name, _)| {
+            let Some(TreeNode::File(file)) = compared.get(name) else { return None };
             let start = file.content.hash.first_chunk().copied().unwrap_or_default();
             let path = name.to_string();
-            (bundle::package_at(&path).unwrap_or(path), u64::from_le_bytes(start) ^ u64::from(file.is_executable()))
+            let fingerprint = u64::from_le_bytes(start) ^ u64::from(file.is_executable());
+            Some((bundle::package_at(&path).unwrap_or(path), fingerprint))
         })
     }
 

@@ -41,6 +41,18 @@ pub(super) struct JournalEntry {
     /// The digest of the command that saved this file, if that command used `--output .`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command: Option<u64>,
+    /// The content that the file had when its batch last changed to another command. It is an input of that command,
+    /// and stands for the file in comparisons even after the command has overwritten it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inherited: Option<Object>,
+}
+
+/// The command that has last run in a batch.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(super) struct BatchCommand {
+    /// The digest of the command line, without the inputs of `each`.
+    pub digest: u64,
+    pub is_update: bool,
 }
 
 /// What is saved at the path of a [`PostponedOutput`].
@@ -95,6 +107,8 @@ pub(super) enum JournalChange {
     Settled,
     /// Whether the run or job with this id is undone. The line's path is empty.
     Undone(String, bool),
+    /// This batch has begun to run this command. The line's path is empty.
+    Began(String, BatchCommand),
 }
 
 /// The result of replaying all journal changes, keyed by canonical path.
@@ -103,6 +117,8 @@ pub(super) struct JournalState {
     pub entries: BTreeMap<PathBuf, JournalEntry>,
     pub unsaved: BTreeMap<PathBuf, PostponedOutput>,
     pub undone: BTreeSet<String>,
+    /// By batch.
+    pub commands: BTreeMap<String, BatchCommand>,
 }
 
 impl JournalState {
@@ -125,13 +141,21 @@ impl JournalState {
                         self.unsaved.remove(ancestor);
                     }
                 }
-                self.entries.insert(path, entry);
+                let inherited = entry.inherited.or_else(|| self.entries.get(&path)?.inherited);
+                self.entries.insert(path, JournalEntry { inherited, ..entry });
             }
             JournalChange::Gone => _ = self.entries.remove(&path),
             JournalChange::Unsaved(unsaved) => _ = self.unsaved.insert(path, unsaved),
             JournalChange::Settled => _ = self.unsaved.remove(&path),
             JournalChange::Undone(id, true) => _ = self.undone.insert(id),
             JournalChange::Undone(id, false) => _ = self.undone.remove(&id),
+            JournalChange::Began(batch, command) => {
+                if self.commands.get(&batch).is_some_and(|last| last.digest != command.digest) {
+                    let outputs = self.entries.values_mut().filter(|entry| entry.batches.contains(&batch));
+                    outputs.for_each(|entry| entry.inherited = entry.content);
+                }
+                self.commands.insert(batch, command);
+            }
         }
     }
 }
@@ -163,7 +187,7 @@ impl SaveJournal {
             && !self.has_failed
         {
             super::note(&format!(
-                "cannot record which outputs were saved, so --update will not remove outdated outputs: {error}"
+                "cannot record which outputs were saved, so --update will take them for changed inputs: {error}"
             ));
             self.has_failed = true;
             self.state();
@@ -203,10 +227,11 @@ pub(crate) fn move_digest(line: &mut serde_json::Value, step: &DirectoryMove<'_>
 /// The lines of a compacted journal. Entries whose files are missing are dropped, except for `newest`, whose file is
 /// about to be written.
 fn live_lines(file: &File, newest: &Path) -> io::Result<Vec<u8>> {
-    let JournalState { mut entries, unsaved, undone } = JournalState::read(file)?;
+    let JournalState { mut entries, unsaved, undone, commands } = JournalState::read(file)?;
     entries.retain(|path, _| path == newest || path.symlink_metadata().is_ok());
     let entries = entries.into_iter().map(|(path, entry)| (StoredPath(path), JournalChange::Set(entry)));
     let unsaved = unsaved.into_iter().map(|(path, unsaved)| (StoredPath(path), JournalChange::Unsaved(unsaved)));
     let undone = undone.into_iter().map(|id| (StoredPath(PathBuf::new()), JournalChange::Undone(id, true)));
-    json_lines::lines(entries.chain(unsaved).chain(undone))
+    let began = |(batch, command)| (StoredPath(PathBuf::new()), JournalChange::Began(batch, command));
+    json_lines::lines(entries.chain(unsaved).chain(undone).chain(commands.into_iter().map(began)))
 }

@@ -1,8 +1,8 @@
 //! Decides what to do with an existing file at an output's path, based on what earlier invocations saved there.
 //! [`UserFiles`] makes the changes and keeps the old versions.
 //!
-//! An identical file is left alone, and an edited one is set aside. A file is removed only if the client itself wrote
-//! it for this batch, and its hash is unchanged.
+//! An identical file is left alone, and an edited one is set aside. A file gives way only to an output that takes its
+//! place. One that the batch no longer has stays, as after a shell loop.
 //!
 //! The *journal* records the outputs that invocations have saved. To *set aside* a file is to rename it to a hidden
 //! name in the same directory.
@@ -19,14 +19,15 @@ use std::time::SystemTime;
 use mutirao_files::project::CONFLICTS_DIR;
 use mutirao_files::{FileEntry, Object};
 use mutirao_os::{FileStamp, PROGRAM, is_write_protected, nanoseconds_of};
-use mutirao_wire::text::bytes_text;
+use mutirao_wire::text::{bytes_text, counted};
 use mutirao_wire::{BatchName, JobId};
 
 use super::guests::GuestChanges;
 pub(super) use super::journal::FileSource;
 pub use super::journal::OutputKind;
-use super::journal::{JournalChange, JournalEntry, OutputStage, PostponedOutput, SaveJournal, digest_of};
+use super::journal::{BatchCommand, JournalChange, JournalEntry, OutputStage, PostponedOutput, SaveJournal, digest_of};
 use super::modes::directory_limit;
+use super::naming::CommandNames;
 use super::{format_paths, is_dash, note, warn};
 use crate::user_files::links::LinkBounds;
 use crate::user_files::undo::UndoReport;
@@ -69,6 +70,8 @@ pub(super) struct EarlierOutput {
     pub is_same_batch: bool,
     /// Whether the file was merged by an earlier run of the same command line.
     pub is_same_command: bool,
+    /// Whether the file was saved for this invocation's batch, and the latest run of that batch is an update.
+    pub is_updated: bool,
 }
 
 /// The state that the clones of a `SavedOutputs` share. All paths are canonical.
@@ -77,14 +80,17 @@ struct SavedOutputsState {
     journal: SaveJournal,
     /// The content of each input, and whether `--input` names that file itself.
     inputs: BTreeMap<PathBuf, (Object, bool)>,
-    /// The paths that this `--update` has saved or found up to date, and so does not remove as obsolete. Empty for
-    /// other invocations.
+    /// The paths that this `--update` has saved or found up to date. Empty for other invocations.
     current: HashSet<PathBuf>,
-    /// Paths that `--update` must not remove as obsolete outputs, including everything below them.
-    protected: HashSet<PathBuf>,
+    /// Whether a job's outputs are left for later, so that `current` lacks some of the batch's.
+    has_postponed: bool,
+    /// The directory in which each job gets a folder.
+    folders: Option<PathBuf>,
+    /// The digest of the invocation's command, until the journal has it.
+    unrecorded_command: Option<u64>,
+    /// The paths that the commands of all jobs name.
+    common_names: Arc<CommandNames>,
     set_aside: Vec<String>,
-    /// The files and links that an update has removed.
-    removed: BTreeSet<PathBuf>,
     /// The output files that this invocation overwrote with an older result.
     reverted: BTreeSet<PathBuf>,
     guests: GuestChanges,
@@ -123,6 +129,40 @@ impl SavedOutputs {
         self.state().inputs.clear();
     }
 
+    /// Says which command runs, before any inputs are scanned. `digest` identifies it without the inputs of `each`, and
+    /// `common_names` has the paths that it names for all jobs.
+    pub fn set_command(&self, digest: u64, common_names: CommandNames) {
+        let mut state = self.state();
+        state.unrecorded_command = Some(digest);
+        state.common_names = Arc::new(common_names);
+    }
+
+    pub(super) fn common_names(&self) -> Arc<CommandNames> {
+        Arc::clone(&self.state().common_names)
+    }
+
+    /// Records the command before its first job or output, so that a dry run or a refused command leaves no trace.
+    fn record_command(&self) {
+        let mut state = self.state();
+        if let Some((digest, batch)) = state.unrecorded_command.take().zip(self.batch.clone())
+            && self.may_overlap_inputs()
+        {
+            let command = BatchCommand { digest, is_update: self.is_update };
+            state.journal.record(Path::new(""), JournalChange::Began(batch, command));
+        }
+    }
+
+    /// The version of the batch's output at this canonical path that another command of the batch has left for this
+    /// one. `None` if this command has created the file.
+    pub(super) fn inherited_version(&self, path: &Path) -> Option<Object> {
+        let SavedOutputsState { journal, unrecorded_command, .. } = &mut *self.state();
+        let journal = journal.state();
+        let entry = journal.entries.get(path)?;
+        let last = journal.commands.get(self.batch.as_ref()?);
+        let is_other_command = last.zip(*unrecorded_command).is_some_and(|(last, own)| last.digest != own);
+        if is_other_command { entry.content } else { entry.inherited }
+    }
+
     /// A clone that attributes its changes to one job, so that they can be undone separately.
     pub fn for_job(&self, job: &JobId) -> SavedOutputs {
         SavedOutputs { files: self.files.for_job(job), ..self.clone() }
@@ -151,6 +191,7 @@ impl SavedOutputs {
 
     /// Records a saved path in the journal. `batches` lists the other batches that have the same output.
     fn record(&self, path: &Path, content: Option<Object>, source: FileSource, mut batches: Vec<String>) {
+        self.record_command();
         batches.extend(self.batch.clone().filter(|batch| !batches.contains(batch)));
         let entry = JournalEntry {
             content,
@@ -158,6 +199,7 @@ impl SavedOutputs {
             batches,
             output_dir_digest: digest_of(self.output_dir_of(path)),
             command: self.merging_command,
+            inherited: None,
         };
         self.state().journal.record(path, JournalChange::Set(entry));
         self.mark_current(path);
@@ -188,9 +230,14 @@ impl SavedOutputs {
             })
     }
 
+    /// Whether the file at this canonical path was saved for the batch that this invocation names.
+    pub(super) fn is_of_named_batch(&self, path: &Path) -> bool {
+        self.entry(path).is_some_and(|entry| self.belongs_to_batch(&entry))
+    }
+
     /// Whether this invocation uses `--update`, and the file is an earlier output of the batch being updated.
     pub fn is_updating(&self, path: &Path) -> bool {
-        self.is_update && self.entry(&canonical(path)).is_some_and(|entry| self.belongs_to_batch(&entry))
+        self.is_update && self.is_of_named_batch(&canonical(path))
     }
 
     /// Whether any invocation has created this directory.
@@ -205,7 +252,7 @@ impl SavedOutputs {
     }
 
     /// Records in the journal which of the inputs at or below `output` are the user's own files, so that later edits
-    /// are detected and `--update` never deletes them. `is_in_place` means that the job is meant to rewrite these files
+    /// are detected and `--update` never withholds them. `is_in_place` means that the job is meant to rewrite these files
     /// as they are now, so overwriting them loses none of the user's edits.
     pub fn expect_output(&self, output: &Path, is_in_place: bool) {
         let inputs = at_or_below(&self.state().inputs, &canonical(output));
@@ -232,7 +279,14 @@ impl SavedOutputs {
             is_edited: entry.content != found.content(),
             is_same_batch: self.batch.is_none() || self.belongs_to_batch(&entry),
             is_same_command: entry.command.is_some() && entry.command == self.merging_command,
+            is_updated: self.belongs_to_batch(&entry) && self.is_of_update(),
         })
+    }
+
+    /// Whether this invocation is an update, or collects the results of one.
+    fn is_of_update(&self) -> bool {
+        let was_update = |batch| self.state().journal.state().commands.get(batch).is_some_and(|it| it.is_update);
+        self.is_update || self.merging_command.is_none() && self.batch.as_ref().is_some_and(was_update)
     }
 
     /// Whether the file at this canonical path has changed since the invocation started.
@@ -409,7 +463,8 @@ impl SavedOutputs {
     pub fn record_restored(&self, report: &UndoReport) {
         for restored in &report.restored {
             let Some(entry) = self.entry(&restored.path) else { continue };
-            let entry = JournalEntry { content: restored.version.content(), ..entry };
+            let content = restored.version.content();
+            let entry = JournalEntry { content, inherited: entry.inherited.and(content), ..entry };
             self.state().journal.record(
                 &restored.path,
                 if restored.is_output { JournalChange::Set(entry) } else { JournalChange::Gone },
@@ -428,18 +483,14 @@ impl SavedOutputs {
         std::mem::take(&mut self.state().guests).warning(&undo.unwrap_or_default())
     }
 
-    /// Tells the user what guests changed, what the invocation removed or reverted, and how large the trash has grown.
+    /// Tells the user what guests changed, what the invocation reverted, and how large the trash has grown.
     /// Call this when the invocation finishes.
     pub fn report(&self) {
         self.files.free_space(false);
         self.take_guest_warning().iter().for_each(|text| warn(text));
         let undo = self.files.undo_command().map(|command| format!("; `{PROGRAM} {command}` brings them back"));
         let undo = undo.unwrap_or_else(|| format!("; `{PROGRAM} trash ls` shows where they are"));
-        let removed = std::mem::take(&mut self.state().removed);
         let reverted = std::mem::take(&mut self.state().reverted);
-        if !removed.is_empty() {
-            note(&format!("removed files that are no longer outputs of the batch: {}{undo}", format_paths(&removed)));
-        }
         if !reverted.is_empty() {
             note(&format!("older outputs have replaced the newer results in {}{undo}", format_paths(&reverted)));
         }
@@ -464,11 +515,6 @@ impl SavedOutputs {
         std::mem::take(&mut self.state().set_aside)
     }
 
-    /// Protects this path and its contents from removal, even though this invocation does not save it.
-    pub fn protect(&self, path: &Path) {
-        self.state().protected.insert(canonical(path));
-    }
-
     /// Records the destinations of the job with this key. Call it before submitting the job.
     pub fn expect_job(&self, key: &str, paths: &[PathBuf], kind: OutputKind) {
         let key = Some(key.to_owned());
@@ -483,6 +529,7 @@ impl SavedOutputs {
 
     /// Records that each job of this run gets a folder in `dir`.
     pub fn expect_folders(&self, dir: &Path) {
+        self.state().folders = Some(canonical(dir));
         let key = if self.is_update { None } else { self.files.run_id() };
         let kind = OutputKind::Folders;
         let stage = OutputStage::Expected;
@@ -493,7 +540,12 @@ impl SavedOutputs {
     /// Leaves the paths of a failed or detached job's `--output` as they are, and records them for a later invocation.
     pub fn postpone(&self, job: &JobId, paths: &[PathBuf]) {
         self.record_unsaved(paths, &PostponedOutput { job: job.to_string(), ..Default::default() });
-        paths.iter().filter(|path| !is_dash(path)).for_each(|path| self.protect(path));
+        self.record_postponed();
+    }
+
+    /// Records that some outputs of the batch are unknown, because a job has failed or is collected later.
+    pub(super) fn record_postponed(&self) {
+        self.state().has_postponed = true;
     }
 
     /// Calls `save` for a job's `--output` paths. They count as unsaved unless it returns true.
@@ -532,6 +584,7 @@ impl SavedOutputs {
     }
 
     fn record_unsaved(&self, paths: &[PathBuf], output: &PostponedOutput) {
+        self.record_command();
         for typed in paths.iter().filter(|path| !is_dash(path)) {
             let path = self.unsaved_path(typed, output.kind);
             let output_dir = self.output_dir_of(&path).into();
@@ -555,67 +608,78 @@ impl SavedOutputs {
         }
     }
 
-    /// Removes the batch's obsolete outputs, after an update has saved all the new ones. The error names a file that
-    /// cannot be removed.
-    pub fn remove_leftovers(&self) -> io::Result<()> {
-        if self.is_update {
-            self.remove(Path::new(""), &|entry| self.belongs_to_batch(entry) && self.is_in_output_dirs(entry))?;
+    /// Counts the files that earlier runs saved for the batch, and that it no longer has. Call it once an update has
+    /// saved all its outputs. The folders of jobs are counted with the results.
+    pub fn report_leftovers(&self) {
+        let SavedOutputsState { journal, current, has_postponed, folders, .. } = &mut *self.state();
+        if !self.is_update || *has_postponed {
+            return;
         }
-        Ok(())
+        let is_leftover = |(path, entry): &(&PathBuf, &JournalEntry)| {
+            entry.content.is_some()
+                && self.belongs_to_batch(entry)
+                && self.is_in_output_dirs(entry)
+                && !current.contains(*path)
+                && !folders.as_ref().is_some_and(|dir| path.starts_with(dir))
+                && !path.iter().any(|part| part == CONFLICTS_DIR)
+                && path.symlink_metadata().is_ok()
+        };
+        let paths = Vec::from_iter(journal.state().entries.iter().filter(is_leftover).map(|(path, _)| path));
+        if !paths.is_empty() {
+            let count = counted(paths.len() as u64, "earlier output");
+            note(&format!("left {count} in place that the batch no longer has: {}", format_paths(paths)));
+        }
     }
 
-    /// During an update, removes an old output of the wrong type, such as a file where a directory is needed.
+    /// During an update, lets an unedited file or link of the batch give way to an output of another type.
     pub fn clear_path(&self, path: &Path, is_right_kind: fn(&fs::Metadata) -> bool) -> io::Result<()> {
-        if self.is_update && path.symlink_metadata().is_ok_and(|found| !is_right_kind(&found)) {
-            self.remove(&canonical_parent(path), &|entry| self.belongs_to_batch(entry))?;
+        let is_in_the_way = |found: fs::Metadata| !is_right_kind(&found) && !found.is_dir();
+        if self.is_update
+            && path.symlink_metadata().is_ok_and(is_in_the_way)
+            && self.is_of_named_batch(&canonical_parent(path))
+        {
+            self.remove_unedited(&canonical_parent(path))?;
         }
         Ok(())
     }
 
-    /// Removes the saved outputs of a job that is no longer in its batch. A folder that is not in the journal is set
-    /// aside instead.
+    /// Removes the folder of a job whose outputs are now saved elsewhere, because it has run again or was merged. A
+    /// folder that is not in the journal is set aside instead.
     pub fn remove_folder(&self, folder: &Path) -> io::Result<()> {
         // The folder was saved by release 0.3.0 or from another directory, so there is no way to tell whether the user
         // edited it.
         if !self.has_created(folder) && folder.join("exit").exists() {
             let aside = self.set_aside(folder, "outdated")?;
-            note(&format!("{folder:?} belongs to a job that is no longer in the batch, and is set aside as {aside:?}"));
+            note(&format!("{folder:?} belongs to a job that another has replaced, and is set aside as {aside:?}"));
             return Ok(());
         }
-        self.remove(&canonical(folder), &|entry| entry.source == FileSource::Written)
+        self.remove_unedited(&canonical(folder))
     }
 
-    /// Removes the obsolete outputs below `top` for which `is_selected` is true. Their journal entries stay until the
-    /// next `--update`, so that files restored by an undo are still recognised as outputs.
-    fn remove(&self, top: &Path, is_selected: &dyn Fn(&JournalEntry) -> bool) -> io::Result<()> {
-        let SavedOutputsState { journal, inputs, current, protected, removed, .. } = &mut *self.state();
-        for (path, mut entry) in at_or_below(&journal.state().entries, top).into_iter().rev() {
-            let is_used = current.contains(&path) || inputs.contains_key(&path);
-            if is_used || !is_selected(&entry) || path.ancestors().any(|ancestor| protected.contains(ancestor)) {
+    /// Moves the saved outputs at or below `top` to the trash, unless the user has edited, protected or sent them, or
+    /// another batch has them too. Their journal entries stay, so that restored files are recognised as outputs.
+    fn remove_unedited(&self, top: &Path) -> io::Result<()> {
+        let SavedOutputsState { journal, inputs, current, .. } = &mut *self.state();
+        for (path, entry) in at_or_below(&journal.state().entries, top).into_iter().rev() {
+            let is_used = current.contains(&path)
+                || inputs.contains_key(&path)
+                || entry.batches.iter().any(|batch| Some(batch) != self.batch.as_ref());
+            // Through a new symlink, the path leads to a copy that the user has made or moved.
+            if is_used || entry.source != FileSource::Written || canonical_parent(&path) != path {
                 continue;
             }
-            entry.batches.retain(|batch| Some(batch) != self.batch.as_ref());
-            let stays =
-                |why| note(&format!("{path:?} is no longer an output of the batch, but stays because it {why}"));
             match FileVersion::at(&path) {
-                // The path now leads through a new symlink, to a copy that the user has made or moved.
-                _ if canonical_parent(&path) != path => {}
-                FileVersion::Absent => journal.record(&path, JournalChange::Gone),
-                _ if !entry.batches.is_empty() => journal.record(&path, JournalChange::Set(entry)),
                 FileVersion::Directory if entry.content.is_none() => {
                     let is_empty = fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_none());
                     if is_empty && self.files.remove_dir(&path).is_ok() {
                         journal.record(&path, JournalChange::Gone);
                     }
                 }
-                found if found.content().is_none() || found.content() != entry.content => stays("was edited"),
-                FileVersion::File(..) if is_write_protected(&path) => stays("is write-protected"),
+                found if found.content().is_none() || found.content() != entry.content => {}
+                FileVersion::File(..) if is_write_protected(&path) => {}
                 found => {
-                    let failed = |error| io::Error::other(format!("cannot remove the old output {path:?}: {error}"));
+                    let failed = |error| io::Error::other(format!("cannot replace the old output {path:?}: {error}"));
                     self.files.remove(&path, found, OldVersionPolicy::Output).map_err(failed)?;
-                    if !path.iter().any(|part| part == CONFLICTS_DIR) {
-                        removed.insert(path);
-                    }
                 }
             }
         }

@@ -89,7 +89,7 @@ impl SharedInputs {
             // A shared symlink is not a conflict, because the path of the job's own input may pass through it.
             (None | Some(TreeNode::Link(_)), _) => false,
             (Some(TreeNode::File(one)), TreeNode::File(other)) => one.content != other.content,
-            (Some(one), other) => one != other,
+            (Some(one), other) => !(one.is_directory() && other.is_directory()),
         };
         if let Some((name, _)) = own.scan.tree.iter().find(|(name, node)| conflicts(name, node)) {
             return Err(refused(format!("two inputs are named {name:?}; rename one of them")));

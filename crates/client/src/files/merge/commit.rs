@@ -107,13 +107,13 @@ impl MergeCommit<'_> {
             return false;
         }
         let FileVersion::File(old, _) = write.base else {
-            // In an update, jobs do not receive earlier outputs, so they cannot have appended to them.
+            // An update keeps the job while nothing changes, so it does not append a second time.
             return !is_update && self.named.is_appended(&write.name);
         };
         let has_grown = || download.and_then(PartialFile::hidden).is_some_and(|hidden| starts_with(hidden, old));
         match write.earlier {
             _ if self.named.is_only_overwritten(&write.name) => false,
-            Some(earlier) if earlier.is_edited && earlier.is_same_batch && is_update => false,
+            Some(earlier) if earlier.is_same_batch && is_update || earlier.is_updated && !earlier.is_edited => false,
             Some(earlier) if earlier.is_same_command && !earlier.is_edited => {
                 self.named.is_appended(&write.name) || has_grown()
             }
@@ -169,7 +169,7 @@ impl MergeCommit<'_> {
     }
 
     /// Whether the job removes or replaces one of the user's files. After `gzip a`, for example, the output is the only
-    /// copy of the data, so it is treated as a user file and no update removes it.
+    /// copy of the data, so it is treated as a user file and no update withholds it.
     fn consumes_input(&self, edits: &[bool]) -> bool {
         let replaces_users_file = |(write, is_edit): (&PlannedWrite, &bool)| {
             write.base != FileVersion::Absent && (*is_edit || (!write.is_present() && write.earlier.is_none()))

@@ -176,9 +176,7 @@ impl OutputMerge {
         let JobToMerge { id, is_ok, outputs, .. } = *job;
         if !is_ok {
             locked(&self.log).record_end(id.as_str(), false);
-            // The job has failed, so stop `--update` from deleting obsolete outputs: any of them may be this job's last
-            // good output.
-            saved.protect(Path::new("."));
+            saved.record_postponed();
         }
         let mut tree = match outputs.tree() {
             Err(error) if error.kind() == ErrorKind::NotFound && !is_ok => return Ok(None),

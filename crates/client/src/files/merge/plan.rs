@@ -472,7 +472,10 @@ impl<'a> MergePlanner<'a> {
             (_, TreeNode::Directory(_)) => Some(MergeDifference::Blocked),
             _ if self.saved.changed_since_start(&write.path) => Some(MergeDifference::Changed),
             (Some(_), TreeNode::File(file)) if is_newer(file) => Some(MergeDifference::Changed),
-            (Some(_), _) if !self.named.is_appended(name) => Some(MergeDifference::EarlierResult),
+            (Some(earlier), _) if earlier.is_updated => None,
+            (Some(_), _) if !self.named.is_appended(name) => {
+                (!self.saved.is_of_named_batch(&write.path)).then_some(MergeDifference::EarlierResult)
+            }
             _ => Some(MergeDifference::NotSent),
         }
     }
