@@ -13,9 +13,10 @@ use mutirao_batch::inputs::{EachInput, EachInputs, PathTemplate};
 use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::files::datasets::JobDatasets;
 use mutirao_client::files::edits::{EditCandidate, EditTracker, ForeseenJob, RepeatRefusal};
-use mutirao_client::files::incidental::{IncidentalFiles, output_directories};
+use mutirao_client::files::incidental::{IncidentalFile, IncidentalFiles, output_directories};
 use mutirao_client::files::inputs::{self as files, Exclusions, InputNaming};
 use mutirao_client::files::merge::OutputMerge;
+use mutirao_client::files::naming::CommandNames;
 use mutirao_client::files::saved::SavedOutputs;
 use mutirao_client::project::Project;
 use mutirao_files::after::TakePattern;
@@ -83,6 +84,7 @@ impl EachFileArgs {
         let mut saved = SavedOutputs::new(job.options().batch.as_ref(), destinations, job.update);
         let command = args.command_digest();
         saved.merging_command = (project.is_some() || self.output.iter().any(is_here)).then_some(command);
+        saved.set_command(command, CommandNames::of_template(args.inputs.command.as_deref().unwrap_or(""), project));
         if saved.merging_command.is_none() && !self.discard.is_empty() {
             return Err("--discard applies to merged outputs, so it needs --project or `--output .`".to_owned());
         }
@@ -365,7 +367,7 @@ impl BatchPaths {
         input: &EachInput,
         params: &Json,
         own: &IncidentalFiles,
-    ) -> Vec<(TreePath, PathBuf)> {
+    ) -> Vec<IncidentalFile> {
         let outputs = self.outputs_of(input).into_iter().map(path_from_bytes);
         let outputs = outputs.filter(|path| !(self.is_in_place(input, &name_in_job(path)) && path.is_file()));
         let outputs =

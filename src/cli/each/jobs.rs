@@ -111,9 +111,10 @@ impl<'a> JobTemplate<'a> {
         let named = self.paths.referenced_files(&input, &draft.submit.params, &incidental);
         if !named.is_empty() {
             let own = draft.files.get_or_insert_default();
-            own.add_named(named, &self.paths.saved).map_err(|error| input_error(error.to_string()))?;
+            own.add_named(named).map_err(|error| input_error(error.to_string()))?;
             if is_update {
                 draft.content = own.digest();
+                self.paths.merge.iter().for_each(|merge| merge.add_inputs(own));
             }
         }
         // Add these after the digests, which must not change when a directory has been created since the last run.

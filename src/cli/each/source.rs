@@ -112,11 +112,8 @@ impl<'a> EachJobSource<'a> {
         if is_postponed {
             eprintln!("to save the output files, run in this directory: {PROGRAM} batch results {} --wait", self.batch);
         }
-        // Outputs left over from earlier runs can be removed only if all current outputs are known. If saving is
-        // postponed, named `--output` paths are still known, but those of `--output .` are not.
-        let knows_outputs = is_complete || is_postponed && self.template.paths.merge.is_none();
-        if knows_outputs && self.progress.halted.is_none() {
-            self.template.paths.saved.remove_leftovers()?;
+        if is_complete && self.progress.halted.is_none() {
+            self.template.paths.saved.report_leftovers();
         }
         Ok(code.max(self.progress.announced.unwrap_or(exit::OK)))
     }

@@ -274,12 +274,10 @@ impl<'a> OutputSaver<'a> {
             Some(text) => shown.err += &format!("warning: {}\n", one_line(&text)),
             None => {}
         }
-        let saved = saver.save_and_record(&outputs, &job).and_then(|took_result| {
-            if job.status == JobStatus::Ok {
-                saver.saved.remove_leftovers()?;
-            }
-            Ok(took_result)
-        });
+        let saved = saver.save_and_record(&outputs, &job);
+        if saved.is_ok() && job.status == JobStatus::Ok {
+            saver.saved.report_leftovers();
+        }
         saver.saved.report();
         let done = saved.and_then(|took_result| {
             let prints = !took_result && !self.files.iter().any(|path| is_dash(path));

@@ -195,7 +195,7 @@ impl<'a> JobFile<'a> {
             && let Some((position, draft)) = self.read(&mut reader)?
         {
             if let Ok(draft) = &draft {
-                inputs.add_named(incidental.named(&draft.submit.params, &[], saved), saved)?;
+                inputs.add_named(incidental.named(&draft.submit.params, &[], saved))?;
                 misplaced = misplaced.or_else(|| InputPlacement::copies(&args.files.input, &draft.submit.params).1);
             }
             if let Err(what) = draft.and_then(|draft| stats.add(position, draft, plan)) {

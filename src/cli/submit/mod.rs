@@ -32,6 +32,7 @@ use mutirao_client::files::edits::{EditCandidate, EditTracker};
 use mutirao_client::files::inputs::InputFiles;
 use mutirao_client::files::is_dash;
 use mutirao_client::files::merge::OutputMerge;
+use mutirao_client::files::naming::CommandNames;
 use mutirao_client::files::saved::{OutputKind, SavedOutputs};
 use mutirao_client::job_output::{Following, OutputWriter};
 use mutirao_client::waiting::{JobWaiter, check_no_worker, rerun_note};
@@ -219,7 +220,9 @@ fn submit_one(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult
     // The records of merges and edits must not depend on the default shell, or an edit could be applied twice.
     let params = args.default_bash().params_in_sh(&submit.params);
     let below_root = project.map(|project| project.dir.to_string()).unwrap_or_default();
-    saved.merging_command = args.merges().then(|| digest([params.as_str(), &below_root]));
+    let command = digest([params.as_str(), &below_root]);
+    saved.merging_command = args.merges().then_some(command);
+    saved.set_command(command, CommandNames::default());
     let saved = &saved;
     let line = &args.command.join(" ");
     let edits = args.edits(&params, saved);

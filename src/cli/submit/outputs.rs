@@ -48,7 +48,7 @@ impl SubmitFileArgs {
         let whole = saved.merging_command.map(|_| Default::default());
         let outputs = Vec::from_iter(self.output.iter().map(|path| name_in_job(path)).chain(whole));
         let named = inputs.exclude_saved_outputs(saved).named(params, &outputs, saved);
-        inputs.add_named(named, saved)
+        inputs.add_named(named)
     }
 
     /// Registers the wanted outputs with `saved` and in the job's parameters. Call it after comparing the job with

@@ -110,10 +110,7 @@ impl JobSaver {
     /// Saves a job's files at all destinations. Returns false if [`JobSaver::apply`] does.
     pub(super) fn save(&self, job: &FinishedJob<'_>, outputs: &JobOutputs) -> io::Result<bool> {
         let saved = &self.saved.for_job(job.id);
-        let is_applied = if self.is_skipped(job.id) {
-            job.info.outputs.iter().for_each(|path| saved.protect(path));
-            Ok(true)
-        } else if job.info.outputs.is_empty() && self.merges.is_empty() {
+        let is_applied = if self.is_skipped(job.id) || job.info.outputs.is_empty() && self.merges.is_empty() {
             Ok(true)
         } else {
             let ended = JobToMerge { id: job.id, is_ok: job.status.is_ok(), line: &job.info.text, outputs };

@@ -5,6 +5,7 @@
 //!   outputs   lists and downloads a job's outputs;  sinks: writes them to hidden files
 //!   receipts  tells a master whose files are all saved
 //!   saved     decides what an output replaces;  journal: records saved outputs;  incidental: unintended inputs
+//!   naming    the paths that a command names
 //!   pending   the outputs that earlier commands have left unsaved
 //!   merge     applies the jobs' changes to the current directory;  guests: those of them that get a warning
 //!   edits     tracks in-place edits, so that repeating a command does not apply them twice
@@ -32,6 +33,7 @@ pub(crate) mod journal;
 pub mod live;
 pub mod merge;
 mod modes;
+pub mod naming;
 pub mod outputs;
 pub mod pending;
 pub mod private;

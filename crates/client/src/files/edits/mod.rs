@@ -266,7 +266,7 @@ impl EditTracker {
             state.unsent.insert(candidate.number, new);
             return Ok(None);
         }
-        earlier.edits().iter().for_each(|edit| saved.protect(&edit.path));
+        earlier.edits().iter().for_each(|edit| saved.mark_current(&edit.path));
         outcome.kept.insert(earlier.id.clone());
         outcome.oldest = outcome.oldest.into_iter().chain(earlier.saved_at()).min();
         outcome.outdated += usize::from(verdict == Verdict::KeepOutdated);
