@@ -197,8 +197,8 @@ fn a_partly_failed_run_is_repeated_on_the_old_files_or_refused() {
     let next_day = r#"sed -i -E 's/,[0-9]{10}\]\}/,1700000000]}/' ../*/saved/*.edits/*"#;
     let fit = "$M 'cd {} && sh ../fit' ::: x y";
     let start =
-        format!("rm -rf x y; mkdir x y; echo 0 | tee x/r y/r y/bad; echo 'test ! -e bad && echo 1 >> r' > fit; {fit}");
-    let repair = "echo 'echo 2 >> r' > fit";
+        format!("rm -rf x y; mkdir x y; echo 0 | tee x/r y/r y/bad; echo 'test ! -e bad && sed -i 1a1 r' > fit; {fit}");
+    let repair = "echo 'sed -i 1a2 r' > fit";
 
     project.sh(1, &start);
     let output = project.sh(0, &format!("{repair}; {fit}"));

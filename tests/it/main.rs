@@ -26,6 +26,7 @@ pub(crate) mod doctor;
 mod documentation;
 #[cfg(unix)]
 mod each;
+mod each_appends;
 mod each_collect;
 mod each_later;
 #[cfg(target_os = "linux")]

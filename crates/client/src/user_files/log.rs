@@ -9,6 +9,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use mutirao_files::Object;
 use mutirao_os::nanoseconds_of;
 use serde::{Deserialize, Serialize};
 
@@ -71,11 +72,34 @@ pub struct FileChange {
     pub(super) kept: Option<StoredPath>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) job: Option<String>,
+    /// How the file was changed, if it has kept its inode.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) in_place: Option<InPlaceChange>,
+}
+
+#[derive(Clone, Deserialize, Serialize)]
+pub(super) enum InPlaceChange {
+    Append(AppendedPart),
+    /// These parts, in the order of the file, were cut out. What is kept starts with the first one.
+    Cut(Vec<AppendedPart>),
+}
+
+/// The bytes that a job has appended to a file.
+#[derive(Clone, Deserialize, Serialize)]
+pub(super) struct AppendedPart {
+    pub job: String,
+    /// The offset in the file.
+    pub at: u64,
+    pub content: Object,
 }
 
 impl FileChange {
     pub(super) fn new(path: &Path, old: FileVersion, new: FileVersion) -> FileChange {
-        FileChange { path: path.into(), old, new, modified: None, mode: None, kept: None, job: None }
+        FileChange { path: path.into(), old, new, modified: None, mode: None, kept: None, job: None, in_place: None }
+    }
+
+    pub(super) fn appended(&self) -> Option<&AppendedPart> {
+        if let Some(InPlaceChange::Append(part)) = &self.in_place { Some(part) } else { None }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The only module that modifies users' files, for all commands, the library and the bridge. `tidy` enforces this.
 //!
-//! Nothing here unlinks or overwrites a file. Each change is first written to the undo log, and the old version is then
+//! Nothing here loses a byte of a file. Each change is first written to the undo log, and the old version is then
 //! moved to a trash on the same file system. If either step is impossible, the file is left unchanged and the call
 //! fails. Callers decide only which version they want, and how the old one is [kept](OldVersionPolicy).
 //!
@@ -8,6 +8,7 @@
 //!   directory  makes each change, without following any symlink;  links: which symlinks a path may go through
 //!   partial    a new version that is being written;  version: identifies the content at a path
 //!   log        records a command's changes;  undo: reverts them
+//!   appends    adds to a file in place, and takes that back
 //!   records    which directory this is, also after a rename
 //!   trash      where old versions are, and for how long
 //! ```
@@ -15,6 +16,7 @@
 //! Unless stated otherwise, paths are absolute and contain no symlinks except in the last component, as
 //! [`canonical_parent`] returns them. A change to any other path fails.
 
+pub(crate) mod appends;
 mod directory;
 pub mod links;
 mod log;
@@ -156,6 +158,10 @@ impl UserFiles {
     /// write directly to the user's directory.
     pub fn start_run(&self, batch: &BatchName, id: &str, is_shared: bool) {
         let mut recorder = locked(&self.recorder);
+        // Logs are ordered by their ids, and earlier changes may have been taken back since this handle was created.
+        if recorder.log.is_none() {
+            recorder.id = UndoLog::new_id();
+        }
         recorder.header.batch = Some(batch.to_string());
         recorder.header.action = LoggedAction::Run { id: id.to_owned(), is_shared };
         // Nothing has changed yet, so do not report an error or fall back to a trash in the working directory.

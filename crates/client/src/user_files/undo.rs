@@ -5,6 +5,8 @@
 //! because a renamed file exists only under its new name, and a case-insensitive file system may treat both names as
 //! the same.
 //!
+//! What jobs have appended is [cut out](super::appends) instead, so that the lines of others stay.
+//!
 //! Each invocation has one undo log. A run spans several invocations if it was resumed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -14,6 +16,7 @@ use std::time::Duration;
 
 use mutirao_files::local::set_mode;
 
+use super::appends::{AppendedParts, InPlaceFailure, PartState};
 use super::directory::DirEntry;
 use super::log::{FileChange, LoggedAction, UndoLog, UndoLogHeader, UndoLogLine};
 use super::{
@@ -265,7 +268,7 @@ pub(crate) fn take_back(
     is_wanted: &dyn Fn(&FileChange) -> bool,
     mut needed: BTreeSet<PathBuf>,
 ) -> Result<UndoReport, BTreeSet<PathBuf>> {
-    let directory = locked(&files.recorder).header.directory.clone();
+    let directory = files.directory();
     let mut changes = Vec::new();
     let mut moved = Vec::new();
     for change in UndoLog::for_directory(&directory).iter().flat_map(UndoLog::changes).flatten() {
@@ -276,10 +279,16 @@ pub(crate) fn take_back(
         }
     }
     let (reversals, ..) = plan_reversals(&changes, &moved);
-    let originals = HashMap::<&Path, _>::from_iter(changes.iter().rev().map(|change| (&*change.path.0, change.old)));
+    let histories = histories(&changes);
     needed.retain(|path| {
+        let Some(history) = histories.get(path.as_path()) else { return true };
         let reached = reversals.get(path.as_path()).map_or_else(|| FileVersion::at(path), |it| it.change.old);
-        !originals.get(path.as_path()).is_some_and(|original| original.matches(reached))
+        if let Some(replacement) = history.iter().find(|change| change.in_place.is_none()) {
+            return !replacement.old.matches(reached);
+        }
+        let known = AppendedParts::read(&directory, path);
+        let mut parts = history.iter().filter_map(|change| change.appended());
+        parts.any(|part| known.state_of_logged(part, reached) == PartState::Edited)
     });
     if needed.is_empty() { Ok(revert(files, &changes, &moved)) } else { Err(needed) }
 }
@@ -354,8 +363,58 @@ fn plan_reversals<'a>(
 /// Reverts `changes`. The changes in `moved` are not reverted, but the old versions that they kept may be used to
 /// restore files.
 fn revert(files: &UserFiles, changes: &[FileChange], moved: &[FileChange]) -> UndoReport {
-    let (reversals, mut sources, mut report) = plan_reversals(changes, moved);
     let _exit = delay_exit();
+    let mut report = UndoReport::default();
+    // Only the in-place changes before a path's first replacement and after its last one need a reversal of their own.
+    let mut replacements = Vec::new();
+    let mut earliest = Vec::new();
+    for (path, history) in histories(changes) {
+        let is_replacement = |change: &&FileChange| change.in_place.is_none();
+        let (earlier, latest) = history.split_at(history.iter().rposition(is_replacement).map_or(0, |last| last + 1));
+        if earlier.is_empty() && path.symlink_metadata().is_err() {
+            report.lost.push(path.to_owned());
+        } else if revert_in_place(files, path, latest, &mut report) {
+            replacements.extend(earlier.iter().copied().cloned());
+            earliest.push((path, earlier[..earlier.iter().position(is_replacement).unwrap_or(0)].to_vec()));
+        }
+    }
+    let UndoReport { restored, removed, edited, lost, failed, .. } = revert_replacements(files, &replacements, moved);
+    let stuck = HashSet::<&PathBuf>::from_iter(edited.iter().chain(&lost).chain(failed.iter().map(|(path, _)| path)));
+    report.restored.extend(restored);
+    for (path, changes) in earliest.iter().filter(|(path, _)| !stuck.contains(&path.to_path_buf())) {
+        revert_in_place(files, path, changes, &mut report);
+    }
+    report.edited.extend(edited);
+    report.lost.extend(lost);
+    report.failed.extend(failed);
+    // A path is reported once, with its last version.
+    let mut seen = HashSet::<PathBuf>::from_iter(removed.clone());
+    report.restored.reverse();
+    report.restored.retain(|restored| seen.insert(restored.path.clone()));
+    report.restored.sort_by(|one, other| one.path.cmp(&other.path));
+    UndoReport { removed, ..report }
+}
+
+/// Returns whether the changes are reverted now.
+fn revert_in_place(files: &UserFiles, path: &Path, changes: &[&FileChange], report: &mut UndoReport) -> bool {
+    if changes.is_empty() || path.symlink_metadata().is_err() {
+        return true;
+    }
+    let outcome = relocated(path).map_err(InPlaceFailure::Failed).and_then(|now| files.revert_in_place(&now, changes));
+    let is_reverted = outcome.is_ok();
+    let path = path.to_owned();
+    match outcome {
+        Ok(None) => {}
+        Ok(Some(version)) => report.restored.push(RestoredPath { path, version, is_output: false }),
+        Err(InPlaceFailure::Edited) => report.edited.push(path),
+        Err(InPlaceFailure::Lost) => report.lost.push(path),
+        Err(InPlaceFailure::Failed(error)) => report.failed.push((path, error)),
+    }
+    is_reverted
+}
+
+fn revert_replacements(files: &UserFiles, changes: &[FileChange], moved: &[FileChange]) -> UndoReport {
+    let (reversals, mut sources, mut report) = plan_reversals(changes, moved);
     let mut blocked = HashSet::new();
     for (path, reversal) in reversals.iter().rev().filter(|(_, it)| !it.found.matches(it.change.old)) {
         match remove_current(files, path, reversal.found, &mut sources) {
@@ -387,20 +446,25 @@ fn revert(files: &UserFiles, changes: &[FileChange], moved: &[FileChange]) -> Un
     report
 }
 
+/// The changes of each path, in order.
+fn histories(changes: &[FileChange]) -> BTreeMap<&Path, Vec<&FileChange>> {
+    let mut histories = BTreeMap::<&Path, Vec<&FileChange>>::new();
+    for change in changes {
+        histories.entry(&change.path).or_default().push(change);
+    }
+    histories
+}
+
 /// Plans the undo: for each path, walks its changes backwards until it reaches a modification made by someone else.
 fn plan<'a>(
     changes: &'a [FileChange],
     sources: &mut VersionSources,
     report: &mut UndoReport,
 ) -> BTreeMap<&'a Path, PathReversal<'a>> {
-    let mut histories = BTreeMap::<&Path, Vec<&FileChange>>::new();
-    for change in changes {
-        histories.entry(&change.path).or_default().push(change);
-    }
     let mut listings = DirListingCache::default();
     let mut non_directories = HashSet::new();
     let mut reversals = BTreeMap::new();
-    for (path, history) in histories {
+    for (path, history) in histories(changes) {
         let found = if path.ancestors().any(|ancestor| non_directories.contains(ancestor)) || relocated(path).is_err() {
             FileVersion::Absent
         } else if history.iter().any(|change| change.old == FileVersion::Absent || change.new == FileVersion::Absent) {
@@ -421,7 +485,9 @@ fn plan<'a>(
             // invocation may have been killed just after moving the file to the trash.
             if change.new.matches(version) || (version == FileVersion::Absent && change.old != FileVersion::Absent) {
                 version = change.old;
-                earliest = Some(*change);
+                if change.in_place.is_none() {
+                    earliest = Some(*change);
+                }
             }
         }
         let is_writable = |version: FileVersion| version.mode().map(|mode| mode & 0o200 != 0);

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use mutirao_files::local::with_path;
 use mutirao_files::{FileEntry, TreeNode};
 
-use super::plan::{MergePlan, PlannedWrite, stamp_at, starts_with};
+use super::appends::starts_with;
+use super::plan::{MergePlan, PlannedWrite, stamp_at};
 use super::report::MergeDifference;
 use crate::files::incidental::NamedPaths;
 use crate::files::modes::{ModePolicy, directory_limit};
@@ -32,11 +33,28 @@ pub(super) struct MergeCommit<'a> {
 
 impl MergeCommit<'_> {
     /// Applies the plan, and returns the paths that the job edited in place, which a rerun of the job would edit a
-    /// second time. `before_changes` is called after all checks, just before the first change.
-    pub(super) fn run(&self, outputs: &JobOutputs, before_changes: impl FnOnce()) -> Result<Vec<PathBuf>, MergeAbort> {
-        let mut downloads = self.download(outputs).map_err(MergeAbort::Failed)?;
+    /// second time. `before_changes` is called after all checks, just before the first change. `downloads` has the
+    /// files that are downloaded already.
+    pub(super) fn run(
+        &self,
+        outputs: &JobOutputs,
+        mut downloads: HashMap<PathBuf, PartialFile>,
+        before_changes: impl FnOnce(),
+    ) -> Result<Vec<PathBuf>, MergeAbort> {
+        let is_missing = |write: &&PlannedWrite| {
+            !write.is_present() && write.rename_source.is_none() && !downloads.contains_key(&write.path)
+        };
+        let rest = self.download(outputs, self.plan.writes.iter().filter(is_missing)).map_err(MergeAbort::Failed)?;
+        downloads.extend(rest);
+        let (appends, others): (Vec<_>, Vec<_>) = self.plan.writes.iter().partition(|it| it.appends_to.is_some());
+        for write in appends {
+            let is_untouched = stamp_at(&write.path) == write.stamp;
+            if !is_untouched && write.appends_to.is_some_and(|base| !starts_with(&write.path, base)) {
+                return Err(MergeAbort::Obstacle(MergeDifference::Changed, write.path.clone()));
+            }
+        }
         let removals = self.plan.removals.iter().map(|it| (&it.path, it.stamp));
-        let stamps = removals.chain(self.plan.writes.iter().map(|it| (&it.path, it.stamp)));
+        let stamps = removals.chain(others.iter().map(|it| (&it.path, it.stamp)));
         for (path, stamp) in stamps.filter(|(_, stamp)| stamp.is_some_and(|stamp| !stamp.kind.is_dir())) {
             // Compare only size and time, because inode numbers are not stable on some file systems.
             if stamp_at(path).map(|it| it.size_and_time()) != stamp.map(|it| it.size_and_time()) {
@@ -70,10 +88,15 @@ impl MergeCommit<'_> {
         Ok(written.chain(removed).cloned().collect())
     }
 
-    fn download(&self, outputs: &JobOutputs) -> io::Result<HashMap<PathBuf, PartialFile>> {
+    /// Downloads the files of these writes, and returns them by their paths.
+    pub(super) fn download<'w>(
+        &self,
+        outputs: &JobOutputs,
+        writes: impl Iterator<Item = &'w PlannedWrite>,
+    ) -> io::Result<HashMap<PathBuf, PartialFile>> {
         let mut versions = HashMap::new();
         let mut files = Vec::new();
-        for write in self.plan.writes.iter().filter(|write| !write.is_present() && write.rename_source.is_none()) {
+        for write in writes {
             if let TreeNode::File(file) = write.node {
                 files.push((
                     Destination::staged_in(write.path.clone(), &write.existing_dir, &file.content.to_string()),
@@ -83,6 +106,9 @@ impl MergeCommit<'_> {
             }
         }
         let mut downloads = HashMap::new();
+        if files.is_empty() {
+            return Ok(downloads);
+        }
         outputs.download(files, &self.saved.files, &mut |mut partial, file| {
             let path = partial.destination().path.clone();
             let (base, found) = versions[&path];
@@ -112,6 +138,7 @@ impl MergeCommit<'_> {
         };
         let has_grown = || download.and_then(PartialFile::hidden).is_some_and(|hidden| starts_with(hidden, old));
         match write.earlier {
+            _ if write.appends_to.is_some() => true,
             _ if self.named.is_only_overwritten(&write.name) => false,
             Some(earlier) if earlier.is_same_batch && is_update || earlier.is_updated && !earlier.is_edited => false,
             Some(earlier) if earlier.is_same_command && !earlier.is_edited => {
@@ -153,6 +180,7 @@ impl MergeCommit<'_> {
                 TreeNode::Link(text) => {
                     put(&mut || files.create_link(text, path, write.bounds.as_ref().ok_or(ErrorKind::InvalidInput)?))
                 }
+                TreeNode::File(_) if write.appends_to.is_some() => self.append(write, downloads.remove(path)),
                 TreeNode::File(file) => put(&mut || {
                     let retention = self.old_version_policy(write, *is_edit);
                     let kept = match write.rename_source {
@@ -166,6 +194,13 @@ impl MergeCommit<'_> {
             written.map_err(|error| (path.clone(), error))?;
         }
         Ok(())
+    }
+
+    fn append(&self, write: &PlannedWrite, download: Option<PartialFile>) -> io::Result<()> {
+        let (source, base) =
+            download.as_ref().and_then(PartialFile::hidden).zip(write.appends_to).ok_or(ErrorKind::NotFound)?;
+        let new = self.saved.files.append(&write.path, source, base.size)?;
+        self.saved.put(&write.path, new.content(), FileSource::Input, true, || Ok(()))
     }
 
     /// Whether the job removes or replaces one of the user's files. After `gzip a`, for example, the output is the only

@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use mutirao_files::TreePath;
 use mutirao_files::listing::{escape, unescape};
 use mutirao_files::project::is_cache;
 use mutirao_files::scan::PathPatterns;
+use mutirao_files::{Object, TreePath};
 use mutirao_wire::batch::digest;
 use mutirao_wire::project::ProjectSpec;
 use serde::{Deserialize, Serialize};
@@ -96,6 +96,12 @@ pub(super) struct MergeLog {
     merged: HashMap<TreePath, LastChange>,
     /// The jobs that an earlier invocation of the run submitted. See [`MergeLogLine::Kept`].
     kept: HashSet<String>,
+    /// How many invocations have started or resumed the run.
+    invocations: usize,
+    /// For each job that was ever kept, the number of the first invocation that has kept it.
+    first_kept: HashMap<String, usize>,
+    /// The contents of changed files that the later invocations have sent, each with the number of the invocation.
+    resent: HashMap<TreePath, Vec<(usize, Object)>>,
     /// The failed or postponed jobs, which may still be merged later.
     pub(super) failed: HashSet<String>,
     /// The jobs that have been merged, or that a later run has taken over.
@@ -212,6 +218,7 @@ impl MergeLog {
         match line {
             MergeLogLine::Started => {
                 self.discarded = PathPatterns::default();
+                self.invocations += 1;
                 self.sent.clear();
                 self.merged.values_mut().for_each(|change| change.is_unsent = false);
                 self.kept.clear();
@@ -222,6 +229,12 @@ impl MergeLog {
             MergeLogLine::Sent { fingerprint, digest, entries } => {
                 self.digests.insert(fingerprint, digest);
                 for (name, version) in entries.iter().filter_map(|(path, it)| Some((unescape(path)?, *it))) {
+                    if let FileVersion::File(content, _) = version
+                        && self.history.contains_key(&name)
+                        && !self.sent.contains_key(&name)
+                    {
+                        self.resent.entry(name.clone()).or_default().push((self.invocations, content));
+                    }
                     self.sent.entry(name).or_insert(version);
                 }
             }
@@ -231,7 +244,10 @@ impl MergeLog {
                 self.history.entry(name.clone()).or_insert_with(|| vec![original]).push(to);
                 self.merged.insert(name, LastChange { job, to, is_unsent: true });
             }
-            MergeLogLine::Kept { job } => _ = self.kept.insert(job),
+            MergeLogLine::Kept { job } => {
+                self.first_kept.entry(job.clone()).or_insert(self.invocations);
+                self.kept.insert(job);
+            }
             MergeLogLine::Ended { job, is_ok: true } => {
                 self.failed.remove(&job);
                 self.settled.insert(job);
@@ -270,6 +286,17 @@ impl MergeLog {
             Some(history) if self.kept.contains(job) => history[0],
             _ => self.sent_at(name),
         })
+    }
+
+    /// The contents that a job may have started from. A kept one may be from any invocation before the first that has
+    /// kept it.
+    pub(super) fn possible_bases(&self, name: &TreePath, job: &str) -> Vec<Object> {
+        let mut bases = Vec::from_iter(self.base(name, job).content());
+        if let (Some(kept_by), None) = (self.first_kept.get(job), self.amended(name, job)) {
+            let resent = self.resent.get(name).into_iter().flatten();
+            bases.extend(resent.filter(|(sent_by, _)| sent_by < kept_by).map(|(_, content)| *content));
+        }
+        bases
     }
 
     /// The version that another job wrote at this path, if `job` did not see it.

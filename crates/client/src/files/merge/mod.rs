@@ -9,6 +9,7 @@
 //!
 //! ```text
 //!   plan     decides what to do with each path, and finds conflicts;  commit: applies the plan
+//!   appends  which files have only grown
 //!   symlinks  which links are followed, and which are replaced;  modes: the permissions of merged files
 //!   log      what the run has sent and changed
 //!   report   how the result differs from that of a local loop
@@ -17,12 +18,14 @@
 //! A merge removes before it writes, and a renamed file moves through the trash. A disk that ignores case then needs no
 //! special rule, and a rename needs neither a download nor a copy.
 
+mod appends;
 mod commit;
 mod log;
 mod plan;
 mod report;
 mod symlinks;
 
+use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
@@ -193,18 +196,23 @@ impl OutputMerge {
         let named = &NamedPaths::of(job.line, locked(&self.log).project.as_ref());
         let origin = is_from_neighbour(&outputs.result);
         let modes = ModePolicy { keeps_read_only: attached.modes_kept, is_guest: origin != Some(false) };
-        let plan = &MergePlanner::new(self, job, saved, named, &attached, modes).plan(&mut tree, deleted)?;
+        let mut plan = MergePlanner::new(self, job, saved, named, &attached, modes).plan(&mut tree, deleted)?;
+        let candidates = plan.append_candidates.iter().map(|candidate| &plan.writes[candidate.index]);
+        let downloads = MergeCommit { plan: &plan, saved, named, modes }.download(outputs, candidates)?;
+        plan.confirm_appends(&downloads, named);
+        let plan = &plan;
         let lost = left_behind_message(outputs);
         let mut obstacles = Vec::from_iter(plan.differences.iter().filter(|(it, _)| it.is_obstacle()).cloned());
         let mut edited = None;
         if obstacles.is_empty() && (lost.is_none() || !is_ok) {
-            match (MergeCommit { plan, saved, named, modes }).run(outputs, || self.log_changes(id, plan)) {
+            match (MergeCommit { plan, saved, named, modes }).run(outputs, downloads, || self.log_changes(id, plan)) {
                 Ok(paths) => edited = Some(paths),
                 Err(MergeAbort::Obstacle(difference, path)) => obstacles.push((difference, path)),
                 Err(MergeAbort::Failed(error)) => return Err(error),
             }
         }
         if edited.is_some() {
+            self.log_appends(id, plan, saved);
             self.record_merged(plan, &attached);
             outputs.on_merged(plan.writes.iter().map(|write| &write.name), is_ok);
             if !discarded.is_empty() {
@@ -255,8 +263,19 @@ impl OutputMerge {
         for removal in &plan.removals {
             log.record_change(&removal.name, job.as_str(), FileVersion::Absent);
         }
-        for write in plan.writes.iter().filter(|write| !write.is_present() || !write.node.is_directory()) {
+        let replacements = plan.writes.iter().filter(|write| write.appends_to.is_none());
+        for write in replacements.filter(|write| !write.is_present() || !write.node.is_directory()) {
             log.record_change(&write.name, job.as_str(), FileVersion::of(&write.node));
+        }
+    }
+
+    /// Logs the appends, whose outcome is known only afterwards. A killed client's are in their files' ledgers.
+    fn log_appends(&self, job: &JobId, plan: &MergePlan, saved: &SavedOutputs) {
+        let versions = HashMap::<_, _>::from_iter(saved.files.changes().into_iter().map(|it| (it.path.0, it.new)));
+        for write in plan.writes.iter().filter(|write| write.appends_to.is_some()) {
+            if let Some(version) = versions.get(&write.path) {
+                locked(&self.log).record_change(&write.name, job.as_str(), *version);
+            }
         }
     }
 

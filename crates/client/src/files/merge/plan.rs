@@ -3,11 +3,11 @@
 //! This is a three-way comparison between the *base* version that the job started from, the *new* version that it
 //! produced, and the version *found* on disk now. A path is changed only if it still holds the base, or an earlier,
 //! unedited output of the batch that `each --update` is updating, which the new output is meant to replace.
+//! [Appends](super::appends) are the exception.
 
 use std::collections::{HashMap, HashSet};
-use std::fs::{self, File};
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use mutirao_files::attached::OutputsSummary;
 use mutirao_files::project::{ENVIRONMENT_MARKERS, PARENT, is_cache, is_environment, is_in_git, outermost};
@@ -15,6 +15,7 @@ use mutirao_files::scan::is_ignore_file;
 use mutirao_files::{FileEntry, Object, Tree, TreeNode, TreePath};
 use mutirao_os::{FileStamp, current_metadata, is_write_protected, state_directory, user_id};
 
+use super::appends::{AppendCandidate, starts_with};
 use super::report::MergeDifference;
 use super::{JobToMerge, OutputMerge};
 use crate::files::incidental::NamedPaths;
@@ -55,12 +56,14 @@ pub(super) struct PlannedWrite {
     pub rename_source: Option<usize>,
     /// Where a link may lead. `None` for files and directories.
     pub bounds: Option<LinkBounds>,
+    /// The content to which the job has only appended. The file on disk then gets the job's part, and is not replaced.
+    pub appends_to: Option<Object>,
 }
 
 impl PlannedWrite {
     /// Whether the new content is already on disk.
     pub(super) fn is_present(&self) -> bool {
-        self.found.matches(FileVersion::of(&self.node))
+        self.appends_to.is_none() && self.found.matches(FileVersion::of(&self.node))
     }
 }
 
@@ -71,6 +74,7 @@ pub(super) struct MergePlan {
     /// The writes, with each directory before its entries.
     pub writes: Vec<PlannedWrite>,
     pub differences: Vec<(MergeDifference, PathBuf)>,
+    pub append_candidates: Vec<AppendCandidate>,
 }
 
 /// A directory that the job writes to.
@@ -88,9 +92,9 @@ pub(super) struct MergePlanner<'a> {
     pub merge: &'a OutputMerge,
     pub job: &'a JobToMerge<'a>,
     pub saved: &'a SavedOutputs,
-    named: &'a NamedPaths,
+    pub named: &'a NamedPaths,
     pub summary: &'a OutputsSummary,
-    modes: ModePolicy,
+    pub modes: ModePolicy,
     pub cwd: PathBuf,
     state: Option<PathBuf>,
     /// Caches whether each directory is a software environment.
@@ -354,9 +358,23 @@ impl<'a> MergePlanner<'a> {
             earlier,
             rename_source: None,
             bounds: None,
+            appends_to: None,
         };
         write.bounds = matches!(node, TreeNode::Link(_)).then(|| self.bounds_of(&write, &parent.root, outputs));
         let is_protected = || is_dir_protected || self.is_read_only(&write);
+        let bases = self.append_bases(&write);
+        if !bases.is_empty()
+            && !is_protected()
+            && !self.is_off_limits(&write.path)
+            && !self.is_guests_ignore_file(&write.path)
+            && !self.is_ambiguous_outside(name, &write.path, found)
+        {
+            let splits_links = !write.is_present() && has_other_links(&write.path);
+            let otherwise = self.obstacle(&write).or(splits_links.then_some(MergeDifference::HardLink));
+            self.plan.append_candidates.push(AppendCandidate { index: self.plan.writes.len(), bases, otherwise });
+            self.plan.writes.push(write);
+            return Ok(());
+        }
         let obstacle = self.link_obstacle(&write).or_else(|| self.obstacle(&write)).or_else(|| {
             (self.is_off_limits(&write.path) || (!write.is_present() && is_protected()))
                 .then_some(MergeDifference::Protected)
@@ -527,12 +545,6 @@ impl<'a> MergePlanner<'a> {
             }
         }
     }
-}
-
-/// Whether a file is longer than `old`, and begins with it.
-pub(super) fn starts_with(path: &Path, old: Object) -> bool {
-    let start = |file: File| Ok(file.metadata()?.len() > old.size && Object::from_reader(file, old.size)? == old);
-    File::open(path).and_then(start).unwrap_or(false)
 }
 
 pub(super) fn stamp_at(path: &Path) -> Option<FileStamp> {

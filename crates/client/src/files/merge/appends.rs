@@ -1,0 +1,81 @@
+//! Finds the files to which a job has only appended. Its part then goes to the end of the user's file, if that too has
+//! only grown since it was sent.
+//!
+//! Only the content shows an append, so the plan has *candidates*, which their downloads confirm or refute. A new or
+//! empty file is never one, because anything that overwrites it looks like an append.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use mutirao_files::{Object, TreeNode};
+
+use super::plan::{MergePlan, MergePlanner, PlannedWrite};
+use super::report::MergeDifference;
+use crate::files::incidental::NamedPaths;
+use crate::user_files::{PartialFile, locked};
+
+/// A longer file is not taken for a number.
+const MAX_NUMBER_BYTES: u64 = 64;
+
+/// A write that may be an append.
+pub(super) struct AppendCandidate {
+    /// The write's index in the plan.
+    pub index: usize,
+    /// The contents that the job may have started from, the longest first.
+    pub bases: Vec<Object>,
+    /// What is to be reported if it is no append.
+    pub otherwise: Option<MergeDifference>,
+}
+
+impl MergePlanner<'_> {
+    /// The contents to which this write may be an append. Empty if it is none.
+    pub(super) fn append_bases(&self, write: &PlannedWrite) -> Vec<Object> {
+        let (PlannedWrite { name, base, found, stamp, .. }, TreeNode::File(file)) = (write, &write.node) else {
+            return Vec::new();
+        };
+        let log = locked(&self.merge.log);
+        let job = self.job.id.as_str();
+        let keeps_mode = |sent| self.modes.merged(file, *base, *base, sent) == sent && !self.modes.refuses(file, *base);
+        let is_possible = self.job.is_ok
+            && base.mode().is_some_and(keeps_mode)
+            && stamp.is_some_and(|stamp| stamp.kind.is_file())
+            && self.summary.is_replaced(name, &write.node) != Some(true)
+            && !self.named.is_only_overwritten(name)
+            && !(write.is_present() && log.was_written_by(name, job, *found));
+        let mut bases = if is_possible { log.possible_bases(name, job) } else { Vec::new() };
+        bases.retain(|base| (1..file.content.size).contains(&base.size));
+        bases.sort_by_key(|base| std::cmp::Reverse(base.size));
+        bases
+    }
+}
+
+impl MergePlan {
+    /// Decides about the candidates, whose files are among the `downloads`.
+    pub(super) fn confirm_appends(&mut self, downloads: &HashMap<PathBuf, PartialFile>, named: &NamedPaths) {
+        for AppendCandidate { index, bases, otherwise } in std::mem::take(&mut self.append_candidates) {
+            let write = &mut self.writes[index];
+            if let Some(new) = downloads.get(&write.path).and_then(PartialFile::hidden)
+                && let Some(base) = bases.into_iter().find(|base| starts_with(new, *base))
+                && (write.found.content() == Some(base) || starts_with(&write.path, base))
+                && (named.is_appended(&write.name) || !is_number(new))
+            {
+                write.appends_to = Some(base);
+                write.rename_source = None;
+            } else {
+                self.differences.extend(otherwise.zip(write.name.to_path().ok()));
+            }
+        }
+    }
+}
+
+/// Whether a file begins with `start`, or has only that.
+pub(super) fn starts_with(path: &Path, start: Object) -> bool {
+    File::open(path).and_then(|file| Object::from_reader(file, start.size)).is_ok_and(|found| found == start)
+}
+
+/// Whether the file is one number. A total that goes from `1` to `15` was not appended to.
+fn is_number(path: &Path) -> bool {
+    path.metadata().is_ok_and(|found| found.len() <= MAX_NUMBER_BYTES)
+        && fs::read_to_string(path).is_ok_and(|text| text.trim_end().parse::<f64>().is_ok())
+}
