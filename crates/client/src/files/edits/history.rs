@@ -14,6 +14,7 @@ use super::rule::{FilesState, JobEffect};
 use crate::engine::terminal::InheritedEnv;
 use crate::files::inputs::InputFiles;
 use crate::files::saved::SavedOutputs;
+use crate::user_files::appends::{AppendedParts, PartState};
 use crate::user_files::{DirListingCache, FileVersion, canonical};
 
 /// How many changed inputs are remembered for the messages about one job.
@@ -41,6 +42,7 @@ pub(super) struct EditHistory {
     unnamed_changes: HashMap<String, Vec<u64>>,
     has_earlier_jobs: bool,
     listings: DirListingCache,
+    appended: HashMap<PathBuf, AppendedParts>,
 }
 
 /// The differences between two input snapshots, excluding the jobs' own changes.
@@ -181,9 +183,12 @@ impl EditHistory {
         let mut has_applied_edit = false;
         for edit in earlier.edits() {
             let found = self.version_after(edit);
-            let is_undone = found.matches(edit.from);
+            let parts = self.appended.entry(edit.path.0.clone()).or_insert_with_key(|path| AppendedParts::of(path));
+            let part = parts.state(&earlier.id, found);
+            let is_undone = part.map_or(found.matches(edit.from), |part| part == PartState::Gone);
             let awaits_old_version = earlier.is_taken_back && found == FileVersion::Absent;
-            let is_result = self.results[&*edit.path].iter().any(|result| result.matches(found));
+            let is_result = matches!(part, Some(PartState::Present(_)))
+                || self.results[&*edit.path].iter().any(|result| result.matches(found));
             let is_left = !is_undone && (is_result || awaits_old_version);
             if !is_left {
                 files.changed.push(edit.path.0.clone());
