@@ -41,7 +41,7 @@ fn farm(node: &Path, dir: &Path, durability: &str) -> Result<(BenchServer, Child
     let master =
         BenchServer::required(ServerProgram::NodeWith(node, &["--durability", durability, "--cpu-threshold", "0"]))?;
     let worker = format!("worker --master {0} --name {durability} --port 0 --slots 2 --allow-exec", master.address);
-    let client = format!("submit --to {} shell.run --input in --output out -- cat", master.address);
+    let client = format!("submit --to {} shell.run --input in --output out -- cp in out", master.address);
     Ok((master, ChildGuard(command(node, dir, &worker).spawn()?), command(node, dir, &client)))
 }
 

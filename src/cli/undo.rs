@@ -1,17 +1,14 @@
 //! `mutirao batch undo` and `mutirao job undo`: restore the user's files from the trash, without contacting a master.
 
 use std::num::NonZeroUsize;
-use std::path::Path;
 
 use clap::Args;
 use mutirao_batch::fields::parse_name;
 use mutirao_cli_support::CliResult;
 use mutirao_client::files::format_paths;
-use mutirao_client::files::saved::SavedOutputs;
+use mutirao_client::transaction::undo;
 use mutirao_client::user_files::FileVersion;
-use mutirao_client::user_files::undo::{
-    LogSubject, UndoError, UndoReport, UndoTarget, logged_batches, logged_jobs, undo,
-};
+use mutirao_client::user_files::undo::{LogSubject, UndoError, UndoReport, UndoTarget, logged_batches, logged_jobs};
 use mutirao_os::PROGRAM;
 use mutirao_wire::ServiceName;
 use serde_json::json;
@@ -100,12 +97,9 @@ impl UndoArgs {
             UndoTarget::Batch(name, _) => ("batch", name),
             UndoTarget::Job(id) => ("job", id),
         };
-        let why = match undo(Path::new("."), target, self.redo) {
+        let why = match undo(target, self.redo) {
             Ok(mut report) => {
                 report.removed.sort();
-                let saved = SavedOutputs::default();
-                saved.record_restored(&report);
-                report.targets.iter().for_each(|id| saved.set_undone(id, !self.redo));
                 return Ok(self.show(&report, target, &format!("{PROGRAM} {noun} undo {name}")).print());
             }
             Err(UndoError::NoRecord(Some(dir))) if std::env::current_dir().is_ok_and(|here| here == dir) => {

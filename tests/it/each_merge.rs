@@ -414,3 +414,59 @@ fn an_interrupted_run_continues_without_repeating_its_edits() {
         assert_eq!(project.sh(0, "cat a"), "1 more more");
     }
 }
+
+#[test]
+fn with_one_job_at_a_time_each_sees_the_changes_of_those_before_it() {
+    let project = MergeProject::new();
+    let step =
+        "'n=$(cat a); echo $((n * 10 + {})) > a; echo $(ls d) >> seen; rm -r d; mkdir -p d/{}; ln -sf d/{} last{}'";
+    project.sh(0, &format!("$M -j 1 --batch s {step} ::: 2 3 4"));
+    assert_eq!(project.sh(0, "cat a seen; ls d"), "1234 c 2 3 4");
+    project.sh(0, "$0 batch undo s");
+    assert_eq!(project.sh(0, "cat a; echo * d/*"), "1 a b d d/c");
+
+    // The second job fails until `ok` exists, and the repeated command continues from the first one's changes.
+    let step = "'test {} = 2 -o -e $OK && echo $(cat a){} > a'";
+    let each = format!("$M -j 1 --halt soon,fail=1 --env OK=$PWD/../ok {step} ::: 2 3 4");
+    project.sh(1, &each);
+    project.sh(0, &format!("touch ../ok; {each}"));
+    assert_eq!(project.sh(0, "cat a"), "1234");
+}
+
+#[test]
+fn a_detached_submit_returns_at_once_and_is_collected_later() {
+    let project = MergeProject::new();
+    let job = "sh -c 'until test -e $0; do sleep 0.05; done; echo $1 > c; echo $1 > $1.log; exit $2' $PWD/../../go";
+    let submit = |options: &str, words: &str| {
+        project.sh(0, &format!("cd d; $0 submit --project --detach {options} -- {job} {words}"))
+    };
+    assert_contains(&submit("--batch one", "first 0"), "batch results one --wait");
+    project.sh(0, "touch ../go; cd d; $0 batch results one --wait");
+    assert_eq!(project.sh(0, "cat d/c d/first.log"), "first first");
+
+    submit("--key two", "second 0");
+    project.sh(0, "cd d; $0 job show --key two --wait");
+    assert_eq!(
+        project.sh(0, "cat d/c; echo mine > d/c; $0 job show --key two >/dev/null 2>&1; cat d/c"),
+        "second mine"
+    );
+
+    submit("--key three", "third 7");
+    project.sh(1, "$0 job show --key three --wait");
+    assert_eq!(project.sh(0, "cat d/c d/third.log"), "mine third");
+
+    project.sh(0, "$0 submit --detach --key four --input a --output copy -- cp a copy; $0 job show --key four --wait");
+    assert_eq!(project.sh(0, "cat copy"), "1");
+}
+
+#[test]
+fn submit_saves_nothing_else_under_the_name_of_an_output_that_was_not_written() {
+    let project = MergeProject::new();
+    for line in ["echo printed", "echo 1 > plot.png", "mkdir sub; echo 1 > sub/x", "true"] {
+        let printed = project.sh(1, &format!("$0 submit --output plot.pdf -- sh -c '{line}'"));
+        assert_contains(&printed, "plot.pdf: the job wrote no such file");
+        assert_eq!(project.sh(0, "echo *"), "a b d");
+    }
+    let others = "$0 submit --output - -- echo 1 2>/dev/null; $0 submit --output new -- sh -c 'echo 2 > $OUTPUT' 2>/dev/null; cat new";
+    assert_eq!(project.sh(0, others), "1 2");
+}

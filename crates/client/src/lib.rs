@@ -7,6 +7,7 @@
 //!   client         Client: jobs, calls, events;  values: its shared values;  retry: a job, with changes
 //!   engine         runs a batch, however it was submitted;  command_result: parses a command's result
 //!   files          uploads the inputs of jobs, and saves their outputs
+//!   transaction    owns the local files of a run: decides what is kept, applies results, and reports
 //!   user_files     makes every change to the user's files, with a trash and undo;  json_lines: the client's journals
 //!   project        the root and the files of the user's project;  project_run: what a run there decides and says
 //!   own_path       which workers show a job its project at its own path
@@ -45,6 +46,7 @@ pub mod retry;
 pub mod scripted;
 pub mod stalls;
 pub mod traffic;
+pub mod transaction;
 pub mod user_files;
 mod values;
 pub mod waiting;

@@ -82,11 +82,11 @@ impl ResultPrinter<'_> {
             let mut errors = BufWriter::new(io::stderr());
             if request.json {
                 writeln!(io::stdout(), "{}", request.style().value(&json_line(job)))?;
-                if collector.saver.dir.is_none() && job.result.is_some_and(is_truncated) {
+                if collector.transaction.folders_in().is_none() && job.result.is_some_and(is_truncated) {
                     eprintln!("error: job {}: its output is truncated in JSON; --output-dir saves all of it", job.id);
                     collector.delivery = collector.delivery.max(Delivery::Partial);
                 }
-            } else if collector.saver.dir.is_none() && !is_repeated {
+            } else if collector.transaction.folders_in().is_none() && !is_repeated {
                 let copy = |stream, out: &mut dyn Write| write(job, &outputs, stream, &mut tagged(tag, out));
                 // Keep an error of standard output apart from a failed download, which concerns only this job.
                 let mut out_error = None;
@@ -111,12 +111,9 @@ impl ResultPrinter<'_> {
     /// Reports how the saved files differ from what running the jobs locally would have produced. Call it after the
     /// last job.
     pub(crate) fn report_saving(&mut self) {
-        let Collector { saver, delivery, .. } = &mut self.collector;
-        let merged = saver.merges.iter().map(|merge| merge.report(self.batch.as_str()));
-        for report in merged.chain(saver.edits.iter().map(|edits| edits.report(self.batch.as_str()))) {
-            if self.bar.suspend(|| print_report(report)) != exit::OK {
-                *delivery = Delivery::Partial.max(*delivery);
-            }
+        let Collector { transaction, delivery, .. } = &mut self.collector;
+        if self.bar.suspend(|| print_report(transaction.report(self.batch))) != exit::OK {
+            *delivery = Delivery::Partial.max(*delivery);
         }
     }
 
@@ -127,13 +124,13 @@ impl ResultPrinter<'_> {
         total: Option<u64>,
         rerun: Option<Rerun>,
     ) -> u8 {
-        let ResultPrinter { batch, collector: Collector { saver, failures, tally, delivery, .. }, .. } = self;
+        let ResultPrinter { batch, collector: Collector { transaction, failures, tally, delivery, .. }, .. } = self;
         self.bar.finish_and_clear();
         failures.repeated(batch).iter().for_each(|text| eprintln!("{text}"));
         let code = match outcome {
             Ok(counts) => {
                 let jobs = counts.ok + counts.failed + counts.unfinished;
-                saver.other_folders_warning(jobs).inspect(|warning| eprintln!("warning: {warning}"));
+                transaction.other_folders_warning(jobs).inspect(|warning| eprintln!("warning: {warning}"));
                 report(counts, tally.unsaved)
             }
             Err(ResultsError::Output(error)) if self.collector.has_left_unsaved(total) => {
@@ -160,7 +157,7 @@ impl ResultPrinter<'_> {
                 tally.left_on_master
             );
         }
-        let advice = failures.advice(batch, rerun, !saver.merges.is_empty());
+        let advice = failures.advice(batch, rerun, transaction.merges());
         failures.unsent_note.iter().chain(&advice).for_each(|text| eprintln!("{text}"));
         if *delivery == Delivery::Complete { code } else { exit::FAILURE }
     }

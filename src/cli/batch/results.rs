@@ -7,7 +7,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_batch::collect::{Collector, FinishedJob, InputOrder, JobSaver, Rerun};
+use mutirao_batch::collect::{Collector, FinishedJob, InputOrder, Rerun};
 use mutirao_batch::table::{CsvResultTable, in_input_order, missing_rows};
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::command_result::command_text;
@@ -16,6 +16,7 @@ use mutirao_client::engine::results::{CollectedStatus, collect_results};
 use mutirao_client::engine::saving::FileLinkPools;
 use mutirao_client::files::pending::{PendingJob, PendingOutputs};
 use mutirao_client::project::Project;
+use mutirao_client::transaction::Transaction;
 use mutirao_client::user_files::canonical;
 use mutirao_client::user_files::undo::{is_running, logged_batches, other_directories_of};
 use mutirao_os::PROGRAM;
@@ -52,14 +53,19 @@ impl BatchArgs {
         let single = all.iter().filter(|job| job.options.row.is_none() && !saves_all);
         let mut single = HashMap::<_, _>::from_iter(single.filter_map(|job| pending.remove_entry(&job.view.job_id)));
         let numbers = HashMap::<_, _>::from_iter(all.iter().map(|job| job.view.job_id.clone()).zip(1..));
-        let (saver, jobs) = JobSaver::for_results(&self.name, &all, pending, dir, saves_all)?;
+        let transaction = Transaction::later(&self.name, pending, dir, saves_all)?;
+        let (add, jobs) = crossbeam_channel::unbounded();
+        for job in &all {
+            add.send((job.view.job_id.clone(), transaction.describe(job, saves_all)?))?;
+        }
+        drop(add);
         let has_single = !single.is_empty();
-        if saver.expects_files || has_single {
+        if transaction.expects_files() || has_single {
             warn_on_interrupt("repeat this command".to_owned())?;
         }
         let total = jobs.len();
         let BatchArgs { name: batch, request } = self;
-        let mut collector = Collector::new(saver)?;
+        let mut collector = Collector::new(transaction);
         collector.failures.project = project.cloned();
         let mut printer =
             ResultPrinter { request, batch, bar: progress_bar(total), collector, links: Default::default() };
@@ -75,7 +81,7 @@ impl BatchArgs {
         printer.report_saving();
         let mut code = exit::OK;
         if outcome.is_ok() && has_single {
-            code = self.save_succeeded(|job| single.remove(&job.view.job_id).unwrap_or_default())?;
+            code = self.save_pending(JobStatus::is_ended, |job| single.remove(&job.view.job_id).unwrap_or_default())?;
         }
         let is_elsewhere = printer.bar.suspend(|| self.note_directories(&all, request.json || dir.is_some()));
         let was_saved_here = || all.iter().all(names_outputs) && logged_batches().contains(&batch.to_string());
@@ -83,7 +89,7 @@ impl BatchArgs {
             printer.collector.tally.left_on_master = 0;
         }
         let code = code.max(printer.finish(outcome, Some(total as u64), Some(Rerun::Retry)));
-        printer.collector.saver.saved.report();
+        printer.collector.transaction.close();
         Ok(gaps.report(code))
     }
 

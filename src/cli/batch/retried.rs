@@ -1,25 +1,24 @@
 //! Saves the outputs that earlier commands have left unsaved, without printing the jobs: after a retry, and for the
 //! jobs of `mutirao submit`.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::path::Path;
 use std::time::Duration;
 
-use mutirao_batch::collect::JobSaver;
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::Client;
-use mutirao_client::engine::saving::{FileLinkPools, save_named};
-use mutirao_client::files::merge::JobToMerge;
+use mutirao_client::engine::saving::FileLinkPools;
 use mutirao_client::files::pending::{PendingJob, PendingOutputs};
+use mutirao_client::transaction::Transaction;
 use mutirao_client::user_files::undo::is_running;
 use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::{JobId, JobRecord, JobStatus};
+use mutirao_wire::{Address, BatchName, JobId, JobRecord, JobStatus};
 
 use super::BatchArgs;
 use super::printer::print_report;
 use crate::cli::exit;
-use crate::cli::submit::files::OutputSaver;
+use crate::cli::node_args::ToArgs;
 
 impl BatchArgs {
     /// Saves the pending outputs of jobs that have now succeeded, and returns the exit code.
@@ -31,43 +30,52 @@ impl BatchArgs {
             return Ok(exit::OK);
         }
         // Of a run that was undone, only the jobs that were retried are saved.
-        self.save_succeeded(|job| {
-            pending.includes_undone = retried.contains(&job.view.job_id);
-            pending.of_job(job)
-        })
+        self.save_pending(
+            |status| status == JobStatus::Ok,
+            |job| {
+                pending.includes_undone = retried.contains(&job.view.job_id);
+                pending.of_job(job)
+            },
+        )
     }
 
-    /// Saves what `pending_of` names for each successful job, and returns the exit code.
-    pub(super) fn save_succeeded(&self, mut pending_of: impl FnMut(&JobRecord) -> PendingJob) -> CliResult {
-        let jobs = self.jobs(|status| status == JobStatus::Ok)?;
-        let pending = jobs.iter().map(|(_, job)| (job.view.job_id.clone(), pending_of(job)));
-        let pending: HashMap<JobId, PendingJob> = pending.filter(|(_, pending)| !pending.is_empty()).collect();
-        let saver = JobSaver::later(&self.name, pending, None);
-        let mut links = FileLinkPools::default();
-        let mut code = exit::OK;
-        for (master, job) in &jobs {
-            let id = &job.view.job_id;
-            let Some(PendingJob { files, dir, run, .. }) = saver.pending_of(id) else { continue };
-            let mut saved = saver.saved.for_job(id);
-            saved.earlier_run.clone_from(run);
-            let saved = &saved;
-            let master = self.request.to.open_at(master);
-            let view = Client::from_connection(master.duplicate()).status(id, Duration::ZERO)?;
-            let outputs = &links.outputs_of(&master, id, view.result.as_ref());
-            let command = job.params.as_ref().map(CommandSpec::parse).unwrap_or_default().command;
-            let line = command.last().map_or("", String::as_str);
-            // Only jobs submitted by `mutirao each` have an input row.
-            let save = || match job.options.row {
-                Some(_) => save_named(outputs, files, saved),
-                None => OutputSaver::new(files, dir.as_deref(), saved).save(outputs, &view).map(drop),
-            };
-            if let Err(error) = saver.apply(&JobToMerge { id, is_ok: true, line, outputs }, files, saved, save) {
-                code = CommandError::from(format!("job {id}: {error}")).report();
-            }
-        }
-        saver.saved.report();
-        Ok(saver.merges.iter().map(|merge| print_report(merge.report(self.name.as_str()))).fold(code, u8::max))
+    /// Saves what `pending_of` names for each job whose status `is_wanted`, and returns the exit code.
+    pub(super) fn save_pending(
+        &self,
+        is_wanted: fn(JobStatus) -> bool,
+        pending_of: impl FnMut(&JobRecord) -> PendingJob,
+    ) -> CliResult {
+        save_jobs(&self.request.to, &self.name, &self.jobs(is_wanted)?, pending_of)
     }
+}
+
+/// Saves what `pending_of` names for these ended jobs of a batch, each with its master. Returns the exit code.
+pub(crate) fn save_jobs(
+    to: &ToArgs,
+    batch: &BatchName,
+    jobs: &[(Address, JobRecord)],
+    mut pending_of: impl FnMut(&JobRecord) -> PendingJob,
+) -> CliResult {
+    let pending = jobs.iter().map(|(_, job)| (job.view.job_id.clone(), pending_of(job)));
+    let pending = pending.filter(|(_, pending)| !pending.is_empty()).collect();
+    let transaction = Transaction::later(batch, pending, None, false)?;
+    let mut links = FileLinkPools::default();
+    let mut code = exit::OK;
+    for (master, job) in jobs.iter().filter(|(_, job)| transaction.pending_of(&job.view.job_id).is_some()) {
+        let id = &job.view.job_id;
+        let master = to.open_at(master);
+        let view = Client::from_connection(master.duplicate()).status(id, Duration::ZERO)?;
+        // A job that has never run has no files.
+        if view.status != JobStatus::Ok && view.result.is_none() {
+            continue;
+        }
+        let outputs = links.outputs_of(&master, id, view.result.as_ref());
+        if let Err(error) = transaction.apply_pending(job, &view, &outputs) {
+            code = CommandError::from(format!("job {id}: {error}")).report();
+        }
+    }
+    transaction.close();
+    Ok(code.max(print_report(transaction.report_merges(batch))))
 }
 
 /// Whether the job was submitted with `--output`.

@@ -1,29 +1,21 @@
 //! The file options of `mutirao each`, and the expansion of their placeholders for each job.
-//!
-//! Repeating the command line resumes an interrupted run.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
 
 use clap::Args;
 use mutirao_batch::fields::parse_checkpoint;
 use mutirao_batch::inputs::{EachInput, EachInputs, PathTemplate};
 use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::files::datasets::JobDatasets;
-use mutirao_client::files::edits::{EditCandidate, EditTracker, ForeseenJob, RepeatRefusal};
-use mutirao_client::files::incidental::{IncidentalFile, IncidentalFiles, output_directories};
-use mutirao_client::files::inputs::{self as files, Exclusions, InputNaming};
-use mutirao_client::files::merge::OutputMerge;
-use mutirao_client::files::naming::CommandNames;
-use mutirao_client::files::saved::SavedOutputs;
+use mutirao_client::files::inputs::{Exclusions, InputFiles, InputNaming};
 use mutirao_client::project::Project;
+use mutirao_client::transaction::{JobFiles, RunFiles};
 use mutirao_files::after::TakePattern;
 use mutirao_files::attached::WHOLE_DIRECTORY;
 use mutirao_files::scan::PathPatterns;
 use mutirao_files::{Object, TreePath, listing};
-use mutirao_wire::{JobId, Json};
 
 use super::EachArgs;
 use super::resume::values_of;
@@ -60,7 +52,7 @@ pub(super) struct EachFileArgs {
 
 impl EachFileArgs {
     /// Resolves the file options. `args` is the full command line that they belong to.
-    pub(super) fn paths(&self, args: &EachArgs, inputs: &EachInputs) -> Result<BatchPaths, String> {
+    pub(super) fn paths(&self, args: &EachArgs, inputs: &EachInputs) -> Result<(BatchPaths, RunFiles), String> {
         let job = &args.job;
         let output_dir = args.output_dir.as_deref();
         let template = |path: &Path| inputs.path(path.as_os_str().as_encoded_bytes());
@@ -81,28 +73,32 @@ impl EachFileArgs {
             shared_datasets.iter().filter(|path| path.is_absolute()).for_each(|path| exclusions.leave_out(path));
         }
         let is_here = |path: &PathBuf| path.components().eq([Component::CurDir]);
-        let mut saved = SavedOutputs::new(job.options().batch.as_ref(), destinations, job.update);
-        let command = args.command_digest();
-        saved.merging_command = (project.is_some() || self.output.iter().any(is_here)).then_some(command);
-        saved.set_command(command, CommandNames::of_template(args.inputs.command.as_deref().unwrap_or(""), project));
-        if saved.merging_command.is_none() && !self.discard.is_empty() {
+        let merges = project.is_some() || self.output.iter().any(is_here);
+        if !merges && !self.discard.is_empty() {
             return Err("--discard applies to merged outputs, so it needs --project or `--output .`".to_owned());
         }
         let discards = project.map_or_else(|| self.discard.clone(), |project| project.patterns(&self.discard));
         PathPatterns::new(&discards).map_err(|error| format!("--discard: {error}"))?;
-        let updated = job.update.then(|| job.options().batch.map(|batch| batch.to_string())).flatten();
-        // Open the tracker before reading any files, because doing so may roll back the edits of a killed command.
-        let open_edits =
-            || Arc::new(EditTracker::open(command, updated, args.again, (!args.dry_run).then_some(&saved)));
-        Ok(BatchPaths {
-            merge: saved.merging_command.map(|_| Arc::default()),
-            edits: (project.is_some() || !self.output.is_empty()).then(open_edits),
+        let run = RunFiles {
+            batch: job.options().batch,
+            project: project.cloned(),
+            destinations: destinations.collect(),
+            folders_in: args.output_dir.clone(),
+            command: args.command_digest(),
+            template: Some(args.inputs.command.clone().unwrap_or_default()),
+            merges,
+            tracks_edits: project.is_some() || !self.output.is_empty(),
+            discards,
+            is_update: job.update,
+            again: args.again,
+            is_detached: args.detach,
+            is_dry_run: args.dry_run,
+        };
+        let paths = BatchPaths {
+            merges,
+            has_dependencies: job.options().after.is_some() || self.dataset.iter().any(|path| path.is_absolute()),
             project: project.cloned(),
             project_jobs: None,
-            discards,
-            saved,
-            incidental: IncidentalFiles::default(),
-            is_resumed: false,
             transfers_files: project.is_some()
                 || !self.input.is_empty()
                 || !self.output.is_empty()
@@ -115,10 +111,11 @@ impl EachFileArgs {
             outputs: self.output.iter().filter(|path| !is_here(path)).map(|path| template(path)).collect(),
             take: job.take.iter().map(|pattern| inputs.path(pattern.as_bytes())).collect(),
             exclusions,
-            checkpoints: Vec::new(),
+            checkpoints: job.table.checkpoints.iter().map(|path| inputs.path(path.as_bytes())).collect(),
             targets: HashMap::new(),
             has_warned: false,
-        })
+        };
+        Ok((paths, run))
     }
 }
 
@@ -145,23 +142,15 @@ fn split_shared_paths(
 
 /// The input, output, dataset and checkpoint paths of a batch.
 pub(super) struct BatchPaths {
-    pub(super) saved: SavedOutputs,
-    /// The record of in-place edits. Present with any `--output`.
-    pub(super) edits: Option<Arc<EditTracker>>,
-    /// The state for applying the jobs' file changes to the current directory, with `--output .`. That path is not
-    /// listed in `outputs`.
-    pub(super) merge: Option<Arc<OutputMerge>>,
-    /// The patterns of the outputs that are not merged.
-    pub(super) discards: Vec<String>,
+    /// Whether the jobs' changes are applied to the current directory, with `--output .`. That path is not listed in
+    /// `outputs`.
+    merges: bool,
+    /// Whether the jobs read something whose changes the client cannot see.
+    has_dependencies: bool,
     /// The project of `--project`. The templates of paths are relative to the user's directory in it, and all other paths
     /// to its root.
     project: Option<Project>,
     pub(super) project_jobs: Option<ProjectJobs>,
-    /// The files under the shared input paths that do not count as inputs, such as saved outputs.
-    incidental: IncidentalFiles,
-    /// Whether this run resumes an interrupted one. Its jobs may then have received older versions of files that the
-    /// user has edited since.
-    pub(super) is_resumed: bool,
     /// Whether files are transferred, so that each job runs in its own directory.
     pub(super) transfers_files: bool,
     /// The input paths shared by all jobs.
@@ -173,36 +162,21 @@ pub(super) struct BatchPaths {
     own_datasets: Vec<PathTemplate>,
     outputs: Vec<PathTemplate>,
     take: Vec<PathTemplate>,
-    pub(super) checkpoints: Vec<PathTemplate>,
+    checkpoints: Vec<PathTemplate>,
     exclusions: Exclusions,
     /// Maps the hash of each output path seen so far to its input number, to detect two jobs writing the same file.
     targets: HashMap<u128, u64>,
     has_warned: bool,
 }
 
-/// The files of one job.
-pub(super) struct EachJobFiles {
-    /// The job's own input files. `None` if it only has the shared ones.
-    pub(super) inputs: Option<files::InputFiles>,
-    /// The local paths to which the job's outputs are saved.
-    pub(super) outputs: Vec<Vec<u8>>,
-    pub(super) take: Vec<String>,
-    /// Whether one of the job's outputs overwrites one of its own inputs.
-    pub(super) is_in_place: bool,
-    /// The files under the job's own input paths that do not count as inputs.
-    pub(super) incidental: IncidentalFiles,
-}
-
 impl BatchPaths {
-    pub(super) fn shared_inputs(&mut self) -> Result<files::InputFiles, String> {
-        let mut inputs = files::InputFiles::find_for_batch(
-            &self.shared,
-            &self.shared_datasets,
-            InputNaming::AsTyped,
-            &self.exclusions,
-        )?;
-        self.incidental = inputs.exclude_saved_outputs(&self.saved);
-        Ok(inputs)
+    pub(super) fn shared_inputs(&self) -> Result<InputFiles, String> {
+        Ok(InputFiles::find_for_batch(&self.shared, &self.shared_datasets, InputNaming::AsTyped, &self.exclusions)?)
+    }
+
+    /// The inputs and datasets that all jobs get.
+    pub(super) fn shared_paths(&self) -> Vec<PathBuf> {
+        [&self.shared[..], &self.shared_datasets].concat()
     }
 
     /// The dataset paths that are specific to this input's job.
@@ -240,13 +214,13 @@ impl BatchPaths {
         locate(self.project.as_ref(), &path_from_bytes(typed))
     }
 
-    /// Whether outputs might be saved inside a shared input directory.
+    /// Whether named outputs might be saved inside a shared input directory, without a merge to record that.
     pub(super) fn may_save_into_inputs(&self) -> bool {
-        !self.outputs.is_empty() && self.shared.iter().any(|path| path.is_dir())
+        !self.merges && !self.outputs.is_empty() && self.shared.iter().any(|path| path.is_dir())
     }
 
-    pub(super) fn outputs_of(&self, input: &EachInput) -> Vec<Vec<u8>> {
-        self.fill(&self.outputs, input)
+    pub(super) fn outputs_of(&self, input: &EachInput) -> Vec<PathBuf> {
+        self.fill(&self.outputs, input).into_iter().map(path_from_bytes).collect()
     }
 
     pub(super) fn checkpoints_of(&self, input: &EachInput) -> Result<Vec<String>, String> {
@@ -265,121 +239,43 @@ impl BatchPaths {
             }
             name => Ok(listing::escape(&name)),
         };
-        let whole = self.merge.is_some().then(|| Ok(WHOLE_DIRECTORY.to_owned()));
-        self.outputs_of(input).into_iter().map(path_from_bytes).map(expected).chain(whole).collect()
+        let whole = self.merges.then(|| Ok(WHOLE_DIRECTORY.to_owned()));
+        self.outputs_of(input).into_iter().map(expected).chain(whole).collect()
     }
 
     /// The outputs that this input's command may leave unchanged, as a formatter or `make` does. These are the outputs
     /// that are also named by `--input` or are the input value `{}` itself. Any other output found among the input
     /// files is left over from an earlier run.
-    pub(super) fn in_place_outputs(&self, input: &EachInput) -> Vec<String> {
-        let outputs = self.outputs_of(input).into_iter().map(|path| name_in_job(&path_from_bytes(path)));
-        outputs.filter(|name| self.is_in_place(input, name)).map(|name| listing::escape(&name)).collect()
-    }
-
-    fn is_in_place(&self, input: &EachInput, output: &TreePath) -> bool {
+    pub(super) fn in_place_outputs(&self, input: &EachInput) -> Vec<PathBuf> {
         let value = if let [only] = &input.values[..] { Some(self.locate(only.clone())) } else { None };
-        self.inputs_of(input).iter().chain(&self.shared).chain(&value).any(|path| name_in_job(path) == *output)
+        let own = self.inputs_of(input);
+        let named = || own.iter().chain(&self.shared).chain(&value);
+        let mut outputs = self.outputs_of(input);
+        outputs.retain(|output| named().any(|path| name_in_job(path) == name_in_job(output)));
+        outputs
     }
 
-    /// Returns the earlier job that is kept for this input, if any. `own` holds the input files specific to this job.
-    /// Call it once per input.
-    pub(super) fn already_applied_by(
-        &self,
-        input: &EachInput,
-        own: Option<&files::InputFiles>,
-        has_dependencies: bool,
-    ) -> Result<Option<JobId>, RepeatRefusal> {
-        let tracked = self.edits.as_ref().zip(self.edit_candidate(input, own, has_dependencies));
-        tracked.map_or(Ok(None), |(edits, candidate)| edits.already_applied_by(&candidate, &self.saved))
-    }
-
-    /// Describes an input's job ahead of its turn, if it may edit files.
-    pub(super) fn foresee(&self, input: &EachInput, has_dependencies: bool) -> Option<ForeseenJob> {
-        let own = self.own_files(input).ok().flatten().map(|(own, _)| own);
-        let candidate = self.edit_candidate(input, own.as_ref(), has_dependencies)?;
-        Some(self.edits.as_ref()?.foresee(&candidate, &self.saved))
-    }
-
-    fn edit_candidate<'a>(
-        &'a self,
-        input: &'a EachInput,
-        own: Option<&'a files::InputFiles>,
-        has_dependencies: bool,
-    ) -> Option<EditCandidate<'a>> {
-        self.edits.as_ref()?;
-        let paths = Vec::from_iter(input.values.iter().map(|value| self.locate(value.clone())));
-        let targets = if self.merge.is_some() {
-            let is_in_project = |path: &&PathBuf| TreePath::from_path(path).is_some_and(|it| !it.is_empty());
-            Vec::from_iter(paths.iter().filter(is_in_project).cloned())
-        } else {
-            let outputs = self.outputs_of(input).into_iter().map(path_from_bytes);
-            Vec::from_iter(
-                outputs
-                    .filter(|path| self.is_in_place(input, &name_in_job(path)) || own.is_some_and(|own| own.has(path))),
-            )
-        };
-        if targets.is_empty() && self.merge.is_none() {
-            return None;
+    /// The files that this input's job names.
+    pub(super) fn files_of(&self, input: &EachInput) -> JobFiles {
+        JobFiles {
+            number: input.number,
+            values: values_of(input).to_owned(),
+            paths: input.values.iter().map(|value| self.locate(value.clone())).collect(),
+            line: input.line.clone(),
+            outputs: self.outputs_of(input),
+            in_place: self.in_place_outputs(input),
+            has_dependencies: self.has_dependencies,
         }
-        let EachInput { number, line, .. } = input;
-        let values = values_of(input);
-        Some(EditCandidate {
-            number: *number,
-            values,
-            paths,
-            line,
-            project: self.project.as_ref(),
-            targets,
-            own_inputs: own,
-            has_dependencies,
-        })
-    }
-
-    /// The directories that this input's job needs for its outputs, and that no shared input provides.
-    pub(super) fn missing_directories(&self, input: &EachInput) -> Vec<TreePath> {
-        let shared =
-            Vec::from_iter(self.shared.iter().chain(&self.shared_datasets).filter_map(|it| TreePath::from_path(it)));
-        if self.merge.is_none() || shared.iter().any(TreePath::is_empty) {
-            return Vec::new();
-        }
-        let mut directories = output_directories(&input.line, &self.saved);
-        directories.retain(|dir| !shared.iter().any(|sent| dir == sent || dir.is_below(sent)));
-        directories
     }
 
     /// Scans the inputs that only this input's job has, if there are any.
-    fn own_files(&self, input: &EachInput) -> Result<Option<(files::InputFiles, IncidentalFiles)>, String> {
+    pub(super) fn own_inputs(&self, input: &EachInput) -> Result<Option<InputFiles>, String> {
         let paths = self.inputs_of(input);
         let datasets = self.own_datasets(input);
         if paths.is_empty() && datasets.iter().all(|path| path.is_absolute()) {
             return Ok(None);
         }
-        let mut own = files::InputFiles::find_for_batch(&paths, &datasets, InputNaming::AsTyped, &self.exclusions)?;
-        let incidental = own.exclude_saved_outputs(&self.saved);
-        Ok(Some((own, incidental)))
-    }
-
-    /// The files that are normally not counted as inputs, such as saved outputs, but that this job's command names and
-    /// that therefore do count. `own` comes from [`BatchPaths::files_of`].
-    pub(super) fn referenced_files(
-        &self,
-        input: &EachInput,
-        params: &Json,
-        own: &IncidentalFiles,
-    ) -> Vec<IncidentalFile> {
-        let outputs = self.outputs_of(input).into_iter().map(path_from_bytes);
-        let outputs = outputs.filter(|path| !(self.is_in_place(input, &name_in_job(path)) && path.is_file()));
-        let outputs =
-            Vec::from_iter(outputs.map(|path| name_in_job(&path)).chain(self.merge.is_some().then(TreePath::default)));
-        [&self.incidental, own].map(|files| files.named(params, &outputs, &self.saved)).concat()
-    }
-
-    /// Records which input files the outputs of this input's job may replace, using [`SavedOutputs::expect_output`].
-    pub(super) fn expect_outputs(&self, input: &EachInput) {
-        for path in self.outputs_of(input).into_iter().map(path_from_bytes) {
-            self.saved.expect_output(&path, !self.is_resumed && self.is_in_place(input, &name_in_job(&path)));
-        }
+        Ok(Some(InputFiles::find_for_batch(&paths, &datasets, InputNaming::AsTyped, &self.exclusions)?))
     }
 
     /// Warns once if a command refers to a file by a path that differs from its name in the job's directory.
@@ -395,32 +291,28 @@ impl BatchPaths {
         }
     }
 
-    /// Resolves the files for an input's job. Call it once per input.
-    pub(super) fn files_of(&mut self, input: &EachInput) -> Result<EachJobFiles, String> {
-        let EachInput { number, values, .. } = input;
-        let outputs = self.outputs_of(input);
-        for path in outputs.iter().cloned().map(path_from_bytes) {
+    /// Fails if another job has one of these `outputs` of an input's job. Call it once per input.
+    pub(super) fn claim_outputs(&mut self, input: &EachInput, outputs: &[PathBuf]) -> Result<(), String> {
+        for path in outputs {
             let parts = PathBuf::from_iter(path.components().filter(|part| *part != Component::CurDir));
             let hash = Object::of(parts.as_os_str().as_encoded_bytes()).hash;
             let key = u128::from_le_bytes(*hash.first_chunk().expect("a hash has 32 bytes"));
-            if let Some(other) = self.targets.insert(key, *number).filter(|other| other != number) {
+            if let Some(other) = self.targets.insert(key, input.number).filter(|other| *other != input.number) {
                 let advice = "expected a placeholder that differs for each job, such as {#}, or `--output .`";
                 return Err(format!("--output {} is also the output path of input {other}; {advice}", path.display()));
             }
         }
-        for path in self.inputs_of(input).into_iter().chain(outputs.iter().cloned().map(path_from_bytes)) {
-            self.warn_if_elsewhere(&path, &input.line);
+        for path in self.inputs_of(input).iter().chain(outputs) {
+            self.warn_if_elsewhere(path, &input.line);
         }
-        let (mut inputs, incidental) = self.own_files(input)?.unzip();
-        let incidental = incidental.unwrap_or_default();
-        if let Some((merge, own)) = self.merge.as_ref().zip(inputs.as_mut()) {
-            merge.add_inputs(own);
-        }
-        let is_in_place =
-            inputs.as_ref().is_some_and(|inputs| outputs.iter().any(|path| inputs.has(&path_from_bytes(path.clone()))));
-        let take = self.take.iter().flat_map(|pattern| pattern.fill(*number, values, append_escaped));
+        Ok(())
+    }
+
+    /// The patterns of `--take` for this input.
+    pub(super) fn take_of(&self, input: &EachInput) -> Result<Vec<String>, String> {
+        let take = self.take.iter().flat_map(|pattern| pattern.fill(input.number, &input.values, append_escaped));
         let take = Vec::from_iter(take.map(|pattern| String::from_utf8_lossy(&pattern).into_owned()));
-        check_patterns(&take).map(|()| EachJobFiles { inputs, outputs, take, is_in_place, incidental })
+        check_patterns(&take).map(|()| take)
     }
 }
 

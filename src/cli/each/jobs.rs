@@ -1,19 +1,23 @@
 //! Builds a job for each input of `mutirao each`. Errors are user errors in the command or the input, and say which
 //! input is affected.
 
+use std::path::PathBuf;
+
 use mutirao_batch::inputs::EachInput;
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::engine::command::CommandOptions;
+use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::engine::written_twice::WrittenTwice;
 use mutirao_client::engine::{BatchPlan, JobDraft};
+use mutirao_client::transaction::{Decision, Transaction};
+use mutirao_files::listing::escape;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::project::ProjectSpec;
 use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::{BatchName, JobOptions, MAX_JSON_BYTES, Submit};
-use uuid::Uuid;
 
 use super::EachArgs;
-use super::files::{BatchPaths, EachJobFiles};
+use super::files::BatchPaths;
 use super::outputs::InputInfo;
 use super::resume::values_of;
 use crate::cli::submit::progress::unsent;
@@ -29,9 +33,8 @@ pub(super) struct JobTemplate<'a> {
 }
 
 impl<'a> JobTemplate<'a> {
-    pub(super) fn new(args: &'a EachArgs, paths: BatchPaths, plan: &BatchPlan) -> CliResult<JobTemplate<'a>> {
-        let dir = args.directory(&paths)?;
-        Ok(JobTemplate { args, dir, paths, options: plan.options.clone(), written_twice: WrittenTwice::default() })
+    pub(super) fn new(args: &'a EachArgs, dir: Option<String>, paths: BatchPaths, plan: &BatchPlan) -> JobTemplate<'a> {
+        JobTemplate { args, dir, paths, options: plan.options().clone(), written_twice: WrittenTwice::default() }
     }
 
     /// Checks the first input for errors that every job would have.
@@ -51,37 +54,35 @@ impl<'a> JobTemplate<'a> {
         Ok(submit)
     }
 
-    /// Determines the batch name. Without `--batch`, it is derived from the run id, so that resuming the run uses the
-    /// same batch.
     pub(super) fn name_batch(&mut self, plan: &mut BatchPlan) -> CliResult<BatchName> {
-        let batch = plan.options.batch.take().or(BatchName::new(format!("each-{}", plan.record.short_id())));
-        let batch = batch.ok_or_else(|| {
+        let batch = plan.name_batch("each").ok_or_else(|| {
             CommandError::from("the saved progress of this run is damaged").with_hint("add --again to start over")
         })?;
-        plan.batches = vec![batch.clone()];
-        plan.options.batch = Some(batch.clone());
         self.options.batch = Some(batch.clone());
         Ok(batch)
     }
 
     /// Builds the job for an input. Also returns the suffix of the job's idempotency key, and the data needed to show
     /// its result. Call it once per input.
-    pub(super) fn job(&mut self, input: EachInput) -> Result<(JobDraft, String, InputInfo), String> {
+    pub(super) fn job(
+        &mut self,
+        input: EachInput,
+        transaction: &Transaction,
+    ) -> Result<(JobDraft, String, InputInfo), String> {
         let input_error = |what: String| format!("input {}: {what}", input.number);
-        let submit = self.submit(&input).map_err(input_error)?;
-        // An earlier job may have renamed or deleted this input, so an error only matters if the job still has to run.
+        let mut draft = JobDraft::new(self.submit(&input).map_err(input_error)?, self.options.clone());
         let files = self.paths.files_of(&input);
-        let own = files.as_ref().ok().and_then(|files| files.inputs.as_ref());
-        let kept = self.paths.already_applied_by(&input, own, self.has_dependencies());
-        if let Some(job) = kept.map_err(|refusal| input_error(refusal.to_string()))? {
-            let outputs = self.paths.outputs_of(&input);
-            let draft = JobDraft { done_by: Some(job), ..JobDraft::new(submit, self.options.clone()) };
-            return Ok(self.complete(draft, input.number.to_string(), input, outputs));
-        }
+        let own = self.paths.claim_outputs(&input, &files.outputs).and_then(|()| self.paths.own_inputs(&input));
+        let job = match transaction.decide(&files, own).map_err(input_error)? {
+            Decision::Run(job) => job,
+            Decision::Keep(earlier) => {
+                draft.done_by = Some(earlier);
+                return Ok(self.complete(draft, input.number.to_string(), input, &files.outputs));
+            }
+        };
         let datasets = self.paths.datasets_of(&input).map_err(input_error)?;
-        let EachJobFiles { inputs, outputs, take, is_in_place, incidental } = files.map_err(input_error)?;
-        self.written_twice.check(&submit.params).map_err(|error| input_error(error.to_string()))?;
-        let mut draft = JobDraft { files: inputs, ..JobDraft::new(submit, self.options.clone()) };
+        let take = self.paths.take_of(&input).map_err(input_error)?;
+        self.written_twice.check(&draft.submit.params).map_err(|error| input_error(error.to_string()))?;
         let setup = self.setup();
         let project = self.project_of(&draft.submit).map_err(input_error)?;
         let command = CommandOptions {
@@ -95,46 +96,12 @@ impl<'a> JobTemplate<'a> {
             has_files: self.paths.transfers_files,
         };
         command.apply(&mut draft.submit, &mut draft.options).map_err(|error| input_error(error.into()))?;
-        let is_update = self.args.job.update;
-        // Leave files that are edited in place out of the digest. An interrupted run may already have replaced such a
-        // file with its output, and a changed digest would make the job process it a second time.
-        let own = if is_update || !is_in_place { draft.files.as_mut() } else { None };
-        draft.content = own.as_ref().map(|own| own.digest()).unwrap_or_default();
-        let mut key_suffix = input.number.to_string();
-        if !is_update {
-            // The digest prevents a different input at the same position from matching a job of an interrupted run.
-            let root = own.map(|own| own.root().to_string()).unwrap_or_default();
-            let work = format!("{}{root}{}", draft.submit.params, take.concat());
-            key_suffix =
-                format!("{key_suffix}-{:x}", Uuid::new_v5(&Uuid::NAMESPACE_URL, work.as_bytes()).as_u64_pair().1);
-        }
-        let named = self.paths.referenced_files(&input, &draft.submit.params, &incidental);
-        if !named.is_empty() {
-            let own = draft.files.get_or_insert_default();
-            own.add_named(named).map_err(|error| input_error(error.to_string()))?;
-            if is_update {
-                draft.content = own.digest();
-                self.paths.merge.iter().for_each(|merge| merge.add_inputs(own));
-            }
-        }
-        // Add these after the digests, which must not change when a directory has been created since the last run.
-        let directories = self.paths.missing_directories(&input);
-        if !directories.is_empty() {
-            let own = draft.files.get_or_insert_default();
-            own.add_directories(directories).map_err(|error| input_error(error.to_string()))?;
-        }
-        if !self.args.dry_run {
-            self.paths.expect_outputs(&input);
-        }
         if let Some(after) = &mut draft.options.after {
             after.take = take;
         }
-        Ok(self.complete(draft, key_suffix, input, outputs))
-    }
-
-    /// Whether the jobs read something whose changes the client cannot see.
-    pub(super) fn has_dependencies(&self) -> bool {
-        self.options.after.is_some() || self.args.files.dataset.iter().any(|it| it.is_absolute())
+        let key_suffix = job.complete(&mut draft, &self.paths.shared_paths());
+        let key_suffix = key_suffix.map_err(|error| input_error(error.to_string()))?;
+        Ok(self.complete(draft, key_suffix, input, &files.outputs))
     }
 
     fn complete(
@@ -142,11 +109,12 @@ impl<'a> JobTemplate<'a> {
         mut draft: JobDraft,
         key_suffix: String,
         input: EachInput,
-        outputs: Vec<Vec<u8>>,
+        outputs: &[PathBuf],
     ) -> (JobDraft, String, InputInfo) {
         draft.input = Some(values_of(&input).to_owned());
         let labels = (self.args.tag(&input), input.row.as_str().to_owned());
         draft.options.row = Some(input.row);
+        let outputs = outputs.iter().map(|path| path.as_os_str().as_encoded_bytes().to_vec()).collect();
         (draft, key_suffix, (input.number, input.line, outputs, labels))
     }
 
@@ -170,7 +138,7 @@ impl<'a> JobTemplate<'a> {
         }
         spec.dir.clone_from(&self.dir);
         spec.outputs = self.paths.expected_outputs(input)?;
-        spec.in_place = self.paths.in_place_outputs(input);
+        spec.in_place = self.paths.in_place_outputs(input).iter().map(|path| escape(&name_in_job(path))).collect();
         let mut submit = self.args.job.defaults(&"shell.run".parse().expect("it is a valid target"));
         submit.params = spec.to_params();
         let length = submit.params.as_str().len();

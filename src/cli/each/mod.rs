@@ -26,7 +26,8 @@ use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::engine::piped_input::has_piped_input;
 use mutirao_client::engine::spill_map::SpillMap;
-use mutirao_client::engine::{BatchPlan, BatchRun, DefaultBash};
+use mutirao_client::engine::{BatchPlan, BatchRun, DefaultBash, PlanSettings};
+use mutirao_client::transaction::{Opened, RunFiles, Transaction};
 use mutirao_os::PROGRAM;
 use mutirao_wire::batch::digest;
 use mutirao_wire::time::age_text;
@@ -80,7 +81,7 @@ pub(crate) struct EachArgs {
     #[arg(short, long)]
     keep_order: bool,
 
-    /// Run at most this many jobs at a time; 0 means no limit [default: 0]
+    /// Run at most this many jobs at a time; 0 means no limit. With 1, a job sees the merged changes of those before it [default: 0]
     #[arg(short, long, value_name = "COUNT", value_parser = parse_jobs, allow_negative_numbers = true)]
     jobs: Option<usize>,
 
@@ -157,61 +158,68 @@ pub(crate) fn run(mut args: EachArgs) -> CliResult {
         let common = args.job.table.checkpoints.iter().filter(|path| !path.contains('{'));
         args.files.discard.extend(common.map(|path| format!("/{}", name_in_job(path.as_ref()))));
     }
-    let (mut inputs, total, mut paths) = args.open().map_err(unsent)?;
+    let (mut inputs, total, mut paths, files) = args.open().map_err(unsent)?;
     if args.dry_run && !args.job.update {
         return print_commands(inputs, &args);
     }
+    let mut transaction = Transaction::open(files);
     args.job.prepare_software(args.inputs.command.as_slice(), &args.files.input)?;
-    let mut plan = args.plan(total, &mut paths)?;
-    let mut template = JobTemplate::new(&args, paths, &plan)?;
+    let dir = args.directory(&paths)?;
+    let is_shared = dir.is_some();
+    let mut plan = args.plan(total, is_shared);
+    args.share_inputs(&mut transaction, &mut plan, &mut paths)?;
+    let mut template = JobTemplate::new(&args, dir, paths, &plan);
     let Some(first) = inputs.next().transpose().map_err(unsent)? else {
         return args.end_without_inputs();
     };
     if args.dry_run {
         let mut inputs = InputStream::start(first, inputs)?;
-        resume::examine_finished_jobs(&mut template, &mut inputs)?;
-        let jobs = inputs.ahead.into_iter().chain(inputs.rest).map(|input| template.job(input?));
+        resume::examine_finished_jobs(&mut transaction, &template, &mut inputs)?;
+        let transaction = transaction.begin(&plan, is_shared)?;
+        let jobs = inputs.ahead.into_iter().chain(inputs.rest).map(|input| template.job(input?, &transaction));
         return preview(plan, jobs.map(|job| Ok(job.map_err(unsent)?.0)), args.request.json);
     }
     let first_job = template.check_first(&first)?;
     let mut inputs = InputStream::start(first, inputs)?;
-    if resume::examine_finished_jobs(&mut template, &mut inputs)? {
-        args.share_inputs(&mut plan, &mut template.paths)?;
+    if resume::examine_finished_jobs(&mut transaction, &template, &mut inputs)? {
+        args.share_inputs(&mut transaction, &mut plan, &mut template.paths)?;
     }
-    resume::resume(&mut plan, &template, &first_job, &mut inputs)?;
-    template.paths.is_resumed = plan.is_resumed();
+    resume::resume(&transaction, &mut plan, &template, &first_job, &mut inputs);
     let batch = template.name_batch(&mut plan)?;
-    let (outputs, feedback) = EachCollector::new(&args, &batch, &plan, &template.paths, template.dir.is_some())?;
+    let transaction = transaction.begin(&plan, is_shared)?;
+    let (outputs, feedback) = EachCollector::new(&args, &batch, &plan, &transaction, is_shared);
     let run = plan.start()?;
     let watch = watch(&run, &batch, &outputs.printer)?;
-    let saved = template.paths.saved.clone();
-    let mut jobs = EachJobSource::new(template, &batch, inputs, feedback, outputs.printer.bar.clone());
+    let mut jobs = EachJobSource::new(template, &transaction, &batch, inputs, feedback, outputs.printer.bar.clone());
     let (summary, ending) = run.submit_all(&mut jobs, &|progress| watch.update(progress), |jobs| outputs.run(jobs))?;
     let code = jobs.finish(summary, ending, &watch);
-    saved.report();
+    transaction.close();
     code
 }
 
 /// Tells the user if this run resumes an interrupted one, and starts the monitor that explains delays in submitting the
 /// jobs.
 fn watch(run: &BatchRun, batch: &BatchName, printer: &ResultPrinter<'_>) -> CliResult<SubmitMonitor> {
-    if run.plan.record.has_conflicts {
+    if run.plan.record().has_conflicts {
         eprintln!("merging the jobs of the last run again, without the discarded files. To rerun them, add --again");
     } else if run.plan.is_resumed() {
-        let age = age_text(run.plan.record.age);
+        let age = age_text(run.plan.record().age);
         eprintln!(
             "continuing a run that was interrupted {age} ago: only the remaining jobs will run. To run all jobs \
              again, add --again"
         );
-        if !run.plan.is_private {
+        if !run.plan.settings().is_private {
             eprintln!("note: the jobs run in a shared directory, so changes to their files since then cannot be seen");
         }
-        if run.plan.record.is_old() {
-            eprintln!("note: the results reused from that run are up to {} old", age_text(run.plan.record.since_start));
+        if run.plan.record().is_old() {
+            eprintln!(
+                "note: the results reused from that run are up to {} old",
+                age_text(run.plan.record().since_start)
+            );
         }
     }
     let limit = if run.plan.is_long_lived() { "" } else { " within 20 h" };
-    let saves_files = printer.collector.saver.expects_files;
+    let saves_files = printer.collector.transaction.expects_files();
     let saving = if saves_files { ", and saves the outputs that are still missing" } else { "" };
     let rest = format!(
         "repeating the same command{limit} continues the batch{saving}; to cancel its jobs: {PROGRAM} batch cancel \
@@ -221,19 +229,21 @@ fn watch(run: &BatchRun, batch: &BatchName, printer: &ResultPrinter<'_>) -> CliR
 }
 
 impl EachArgs {
-    fn plan(&self, total: Option<usize>, paths: &mut BatchPaths) -> CliResult<BatchPlan> {
-        let mut plan =
-            self.job.plan(&self.request.to, self.again, !self.files.input.is_empty() || !self.files.dataset.is_empty());
-        plan.total = total;
-        plan.survey.iter_mut().for_each(|survey| survey.refuses_copy = self.workdir.is_none());
-        plan.withholds_input = !self.inputs.reads_stdin(&self.parallel) && has_piped_input();
-        plan.default_bash = DefaultBash { command: self.has_default_bash(), setup: self.has_default_bash() };
-        plan.max_running = self.jobs.map(|limit| limit as u64);
-        plan.stores_limit = self.detach;
-        plan.wait = if self.detach { None } else { Some(None) };
-        plan.discards_files = !self.files.discard.is_empty();
-        self.share_inputs(&mut plan, paths)?;
-        Ok(plan)
+    /// `is_shared` means that the jobs run in one of the user's directories.
+    fn plan(&self, total: Option<usize>, is_shared: bool) -> BatchPlan {
+        let has_inputs = !self.files.input.is_empty() || !self.files.dataset.is_empty();
+        let settings = PlanSettings {
+            total,
+            withholds_input: !self.inputs.reads_stdin(&self.parallel) && has_piped_input(),
+            default_bash: DefaultBash { command: self.has_default_bash(), setup: self.has_default_bash() },
+            max_running: self.jobs.map(|limit| limit as u64),
+            stores_limit: self.detach,
+            wait: if self.detach { None } else { Some(None) },
+            discards_files: !self.files.discard.is_empty(),
+            is_private: !is_shared && !self.job.update,
+            ..self.job.settings(self.again, has_inputs, self.workdir.is_none())
+        };
+        self.job.plan(&self.request.to, settings)
     }
 
     /// Whether the jobs run in private directories, and their files have no destination, so that they are merged as
@@ -255,20 +265,22 @@ impl EachArgs {
     }
 
     /// Reads the inputs that all jobs get, if they have directories of their own.
-    fn share_inputs(&self, plan: &mut BatchPlan, paths: &mut BatchPaths) -> CliResult<()> {
+    fn share_inputs(
+        &self,
+        transaction: &mut Transaction<Opened>,
+        plan: &mut BatchPlan,
+        paths: &mut BatchPaths,
+    ) -> CliResult<()> {
         if paths.transfers_files || self.job.bundle.is_some() {
             let mut inputs = paths.shared_inputs()?;
+            transaction.leave_out_outputs(&mut inputs);
             if paths.project_jobs.is_none() {
                 paths.project_jobs = self.job.project.jobs(&inputs, self.job.bundle.as_deref(), &self.request.to);
             }
             if let Some(bundle) = &self.job.bundle {
                 bundle.send_with(&mut inputs)?;
             }
-            paths
-                .edits
-                .iter()
-                .for_each(|edits| edits.set_shared_inputs(&inputs, self.job.inherited.as_ref(), &paths.saved));
-            plan.share(inputs);
+            transaction.share(plan, inputs);
         }
         Ok(())
     }
@@ -293,6 +305,11 @@ impl EachArgs {
     /// The prefix for each output line of this input.
     fn tag(&self, input: &EachInput) -> Vec<u8> {
         if self.parallel.tag { [input.values.join(&b' '), vec![b'\t']].concat() } else { Vec::new() }
+    }
+
+    /// Whether each job starts from the merged changes of the one before it.
+    fn is_serial(&self) -> bool {
+        self.jobs == Some(1) && !self.detach
     }
 
     fn halts(&self) -> bool {
@@ -321,14 +338,13 @@ impl EachArgs {
 
     /// Opens the inputs, and returns their number if known. A `--halt` percentage needs that number, so all inputs are
     /// then read first.
-    fn open(&self) -> Result<(InputIter, Option<usize>, BatchPaths), String> {
+    fn open(&self) -> Result<(InputIter, Option<usize>, BatchPaths, RunFiles), String> {
         let mut inputs = self.inputs.open(self.shell(), &self.parallel)?;
         if self.dry_run && !self.job.update && !self.request.json {
             inputs.quote_in_place();
         }
         self.job.project.enter().map_err(|error| format!("--project: {error}"))?;
-        let mut paths = self.files.paths(self, &inputs)?;
-        paths.checkpoints = self.job.table.checkpoints.iter().map(|path| inputs.path(path.as_bytes())).collect();
+        let (mut paths, files) = self.files.paths(self, &inputs)?;
         let total = inputs.total().and_then(|total| usize::try_from(total).ok());
         let mut inputs = inputs.peekable();
         // If a dataset path has a placeholder, only an actual input shows whether the path is relative.
@@ -338,7 +354,7 @@ impl EachArgs {
             paths.transfers_files |= paths.own_datasets(first).iter().any(|path| path.is_relative());
         }
         if total.is_some() || !self.halt.is_some_and(|halt| halt.is_percent) {
-            return Ok((Box::new(inputs), total, paths));
+            return Ok((Box::new(inputs), total, paths, files));
         }
         let mut spill = SpillMap::default();
         let mut count = 0;
@@ -354,7 +370,7 @@ impl EachArgs {
                 .ok_or("cannot read an input from its temporary file; repeat the command")?;
             Ok(EachInput { number, line, row: Json::trusted(row), values })
         };
-        Ok((Box::new((1..=count).map(again)), usize::try_from(count).ok(), paths))
+        Ok((Box::new((1..=count).map(again)), usize::try_from(count).ok(), paths, files))
     }
 
     /// The directory in which the commands run, unless each job has its own. A relative path is resolved against the

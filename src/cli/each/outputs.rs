@@ -2,24 +2,21 @@
 //! submitting thread when it may continue and when `--halt` stops it.
 
 use std::io;
-use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use indicatif::ProgressBar;
-use mutirao_batch::collect::{Collector, Delivery, InputOrder, JobSaver, Rerun};
-use mutirao_cli_support::CliResult;
+use mutirao_batch::collect::{Collector, Delivery, InputOrder, Rerun};
 use mutirao_client::command_result::exit_code;
 use mutirao_client::engine::BatchPlan;
 use mutirao_client::engine::exchange::PipelinedRequests;
 use mutirao_client::engine::results::{CollectedJob, CollectedStatus, OutcomeCounts, ResultsError, collect_results};
 use mutirao_client::engine::saving::JobDescription;
 use mutirao_client::engine::spill_map::SpillQueue;
-use mutirao_client::files::saved::OutputKind;
+use mutirao_client::transaction::Transaction;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::{Address, BatchName, Body, JobId, JobStatus};
 
 use super::EachArgs;
-use super::files::BatchPaths;
 use super::halt::HaltMode;
 use crate::cli::batch::printer::ResultPrinter;
 use crate::cli::exit;
@@ -71,45 +68,22 @@ struct CollectProgress {
 }
 
 impl<'a> EachCollector<'a> {
-    /// Creates the collector and the receiver for its feedback. Fails if the output directory cannot be created.
-    /// `is_shared` means that the jobs run in one of the user's directories.
+    /// Creates the collector and the receiver for its feedback. `is_shared` means that the jobs run in one of the
+    /// user's directories.
     pub(super) fn new(
         args: &'a EachArgs,
         batch: &'a BatchName,
         plan: &BatchPlan,
-        paths: &BatchPaths,
+        transaction: &Transaction,
         is_shared: bool,
-    ) -> CliResult<(Self, Receiver<CollectorFeedback>)> {
-        let total = plan.total.unwrap_or_default();
+    ) -> (Self, Receiver<CollectorFeedback>) {
+        let total = plan.settings().total.unwrap_or_default();
         let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total) };
-        // Register the run first, so that the undo log attributes the directories created below to this run.
-        let project = args.job.project.get();
-        if project.is_some() {
-            paths.saved.files.set_project();
-        }
-        paths.saved.files.start_run(batch, &plan.record.run, is_shared);
-        let dir = args.output_dir.clone();
-        let expects_files = dir.is_some() || paths.edits.is_some();
-        if expects_files {
-            paths.saved.set_undone(&plan.record.run, false);
-        }
-        dir.iter().for_each(|dir| paths.saved.expect_folders(dir));
-        let saver = JobSaver { saved: paths.saved.clone(), dir, expects_files, ..JobSaver::default() };
-        let mut collector = Collector::new(saver)?;
-        collector.failures.project = project.cloned();
-        if let Some((merge, shared)) = paths.merge.as_ref().zip(plan.shared.as_ref()) {
-            merge.start(&plan.record.run, shared, &plan.content, &paths.discards);
-            project.iter().for_each(|project| merge.set_project(project));
-            collector.saver.merges.push(Arc::clone(merge));
-        }
-        if let Some(edits) = &paths.edits {
-            edits.start(&plan.record.run, Some(batch));
-            collector.saver.edits.push(Arc::clone(edits));
-        }
+        let mut collector = Collector::new(transaction.clone());
+        collector.failures.project = transaction.project().cloned();
         let printer = ResultPrinter { request: &args.request, batch, bar, collector, links: Default::default() };
-        let has_files = plan.shared.is_some() || plan.options.files.is_some() || plan.options.checkpoint.is_some();
         let (feedback, receiver) = unbounded();
-        Ok((EachCollector { args, printer, total, has_files, is_shared, feedback }, receiver))
+        (EachCollector { args, printer, total, has_files: plan.has_files(), is_shared, feedback }, receiver)
     }
 
     pub(super) fn run(mut self, jobs: &SpillQueue<InputInfo>) -> CollectOutcome {
@@ -143,8 +117,8 @@ impl<'a> EachCollector<'a> {
         let is_finished = is_over && collector.delivery != Delivery::Failed;
         self.printer.report_saving();
         let is_complete = outcome.is_ok() && self.printer.collector.delivery == Delivery::Complete;
-        if let (Some(dir), true) = (&self.args.output_dir, is_complete && is_finished && progress.counts.failed == 0) {
-            self.printer.collector.saver.saved.settle(dir, OutputKind::Folders);
+        if is_complete && is_finished && progress.counts.failed == 0 {
+            self.printer.collector.transaction.settle_folders();
         }
         let rerun = if self.args.job.update { Rerun::RepeatUpdate } else { Rerun::Retry };
         // Don't suggest a retry after a halt, because it would omit the inputs that were never started.
@@ -168,7 +142,7 @@ impl<'a> EachCollector<'a> {
         let forgotten;
         let mut job = job;
         // Treat a skipped job as successful: its edits are already applied, even if its master no longer has the job.
-        if !job.status.is_ok() && self.printer.collector.saver.is_skipped(job.id) {
+        if !job.status.is_ok() && self.printer.collector.transaction.is_skipped(job.id) {
             forgotten = CollectedJob {
                 status: CollectedStatus::Known(JobStatus::Ok),
                 result: None,
@@ -200,10 +174,26 @@ impl<'a> EachCollector<'a> {
                 ));
             }
         }
-        if self.args.max_in_flight().is_some() {
-            let _: Result<(), _> = self.feedback.send(CollectorFeedback::Ended(*number));
+        let awaits_merge = self.args.is_serial() && self.printer.collector.transaction.merges();
+        if !awaits_merge {
+            self.release(*number);
         }
-        if self.args.keep_order { progress.order.add(*number, job, &mut |job| self.show(job)) } else { self.show(job) }
+        if self.args.keep_order {
+            progress.order.add(*number, job, &mut |job| self.show(job))?;
+        } else {
+            self.show(job)?;
+        }
+        if awaits_merge {
+            self.release(*number);
+        }
+        Ok(())
+    }
+
+    /// Lets another job start in place of the one for this input.
+    fn release(&self, number: u64) {
+        if self.args.max_in_flight().is_some() {
+            let _: Result<(), _> = self.feedback.send(CollectorFeedback::Ended(number));
+        }
     }
 
     fn show(&mut self, job: &CollectedJob<'_, InputInfo>) -> io::Result<()> {

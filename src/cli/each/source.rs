@@ -13,16 +13,15 @@ use mutirao_client::advisor::JobAdvisor;
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::pipeline::WINDOW;
 use mutirao_client::engine::record::SubmissionRecord;
-use mutirao_client::engine::saving::folder_of;
 use mutirao_client::engine::submitter::SubmitVerdict;
 use mutirao_client::engine::{Error, JobSource, NextJob, SubmitSummary};
-use mutirao_client::files::saved::OutputKind;
+use mutirao_client::files::inputs::InputFiles;
+use mutirao_client::transaction::{RunEnd, Transaction};
 use mutirao_client::waiting::check_no_worker;
-use mutirao_os::PROGRAM;
 use mutirao_wire::{Address, BatchName, Body, JobId};
 use serde_json::json;
 
-use super::files::{BatchPaths, path_from_bytes};
+use super::files::path_from_bytes;
 use super::halt::HaltMode;
 use super::jobs::JobTemplate;
 use super::outputs::{CollectOutcome, CollectorFeedback, InputInfo};
@@ -30,10 +29,11 @@ use super::resume::InputStream;
 use crate::cli::exit;
 use crate::cli::job::change::change_many;
 use crate::cli::submit::job_args::note_time_limit;
-use crate::cli::submit::progress::{InputProblems, SubmitMonitor, print_over_bar};
+use crate::cli::submit::progress::{InputProblems, SubmitMonitor, collection_hint, print_over_bar};
 
 pub(super) struct EachJobSource<'a> {
     template: JobTemplate<'a>,
+    transaction: &'a Transaction,
     batch: &'a BatchName,
     /// The remaining inputs, or `None` once reading has stopped.
     inputs: Option<InputStream>,
@@ -69,6 +69,7 @@ struct InputProgress {
 impl<'a> EachJobSource<'a> {
     pub(super) fn new(
         template: JobTemplate<'a>,
+        transaction: &'a Transaction,
         batch: &'a BatchName,
         inputs: InputStream,
         feedback: Receiver<CollectorFeedback>,
@@ -76,7 +77,8 @@ impl<'a> EachJobSource<'a> {
     ) -> Self {
         let limit = template.args.max_in_flight();
         let progress = InputProgress::default();
-        EachJobSource { template, batch, inputs: Some(inputs), feedback, limit, new_limits: bounded(1), progress, bar }
+        let inputs = Some(inputs);
+        EachJobSource { template, transaction, batch, inputs, feedback, limit, new_limits: bounded(1), progress, bar }
     }
 
     /// Finishes the run, tells the user about any remaining work, and returns the exit code. `collected` is the
@@ -96,25 +98,14 @@ impl<'a> EachJobSource<'a> {
             return Err(CommandError::usage(watch.with_progress(what)));
         } else if self.progress.refused.count > 0 {
             return Err(watch.unfinished().into());
-        } else if is_finished {
-            let merge = self.template.paths.merge.as_ref();
-            if merge.is_some_and(|merge| merge.has_conflicts()) && !self.template.args.job.update {
-                sent.submitter.record.finish_with_conflicts();
-            } else {
-                sent.submitter.record.finish();
-                merge.iter().for_each(|merge| merge.finish());
-            }
-            self.template.paths.edits.iter().for_each(|edits| edits.finish());
-        } else {
+        } else if !is_finished {
             eprintln!("repeat the command within 20 h to run only the remaining jobs");
         }
-        let is_postponed = self.template.args.detach && self.template.paths.edits.is_some();
-        if is_postponed {
-            eprintln!("to save the output files, run in this directory: {PROGRAM} batch results {} --wait", self.batch);
+        if self.template.args.detach && self.transaction.expects_files() {
+            eprintln!("{}", collection_hint(self.batch));
         }
-        if is_complete && self.progress.halted.is_none() {
-            self.template.paths.saved.report_leftovers();
-        }
+        let is_complete = is_complete && self.progress.halted.is_none();
+        self.transaction.finish(sent.submitter.record, RunEnd { is_finished, is_complete });
         Ok(code.max(self.progress.announced.unwrap_or(exit::OK)))
     }
 
@@ -190,15 +181,10 @@ impl JobSource for EachJobSource<'_> {
         while is_interrupted() {
             thread::park();
         }
-        match next.map(|input| self.template.job(input?)) {
+        match next.map(|input| self.template.job(input?, self.transaction)) {
             Ok(Ok((draft, key_suffix, about))) => {
                 self.progress.last = about.0;
                 self.progress.outputs = about.2.iter().cloned().map(path_from_bytes).collect();
-                if draft.done_by.is_none() {
-                    let saved = &self.template.paths.saved;
-                    let key = format!("{}-{key_suffix}", saved.files.run_id().unwrap_or_default());
-                    saved.expect_job(&key, &self.progress.outputs, OutputKind::Named);
-                }
                 if self.limit.is_some() {
                     self.progress.in_flight.insert(about.0, None);
                 }
@@ -212,6 +198,14 @@ impl JobSource for EachJobSource<'_> {
         Ok(if self.progress.input_error.is_some() { NextJob::Nothing } else { NextJob::End })
     }
 
+    fn update_shared(&mut self, shared: &mut InputFiles) -> io::Result<bool> {
+        // `batch set -j` may have raised the limit.
+        if self.template.args.is_serial() && self.progress.in_flight.len() == 1 {
+            return self.transaction.forward_changes(shared);
+        }
+        Ok(false)
+    }
+
     fn on_rejected(&mut self, error: Error) {
         self.progress.input_error = Some(format!("input {}: {error}", self.progress.last));
         self.inputs = None;
@@ -221,12 +215,8 @@ impl JobSource for EachJobSource<'_> {
         for ((number, _, outputs, _), verdict) in verdicts {
             match verdict {
                 SubmitVerdict::Accepted(id) => {
-                    let BatchPaths { saved, merge, edits, .. } = &self.template.paths;
-                    edits.iter().for_each(|edits| edits.on_accepted(*number, id, self.template.args.detach, saved));
-                    if self.template.args.detach && !edits.as_ref().is_some_and(|edits| edits.is_skipped(id)) {
-                        saved.postpone(id, &Vec::from_iter(outputs.iter().cloned().map(path_from_bytes)));
-                        merge.iter().for_each(|merge| merge.postpone(id));
-                    }
+                    let outputs = Vec::from_iter(outputs.iter().cloned().map(path_from_bytes));
+                    self.transaction.on_accepted(*number, id, &outputs);
                     if self.progress.announced.is_none() {
                         self.progress.announced = Some(self.announce(id, master));
                     }
@@ -283,26 +273,11 @@ impl JobSource for EachJobSource<'_> {
     }
 
     fn on_kept(&mut self, job: &JobId) {
-        // Tell the `--output .` merge that this job is reused from an earlier run. With `--update` that is unnecessary,
-        // because a job is reused only if it had the current version of the files.
-        if let (Some(merge), false) = (&self.template.paths.merge, self.template.args.job.update) {
-            merge.keep(job);
-        }
-        let BatchPaths { saved, merge, edits, .. } = &self.template.paths;
-        if !edits.as_ref().is_some_and(|edits| edits.is_skipped(job)) {
-            saved.expect_kept(job, &self.progress.outputs);
-            if let (Some(merge), true) = (merge, self.template.args.job.update) {
-                merge.take_over(job);
-            }
-        }
+        self.transaction.on_kept(job, &self.progress.outputs);
     }
 
     fn on_removed(&mut self, jobs: &[JobId]) {
-        let Some(dir) = &self.template.args.output_dir else { return };
-        for job in jobs {
-            // Ignore errors here. A folder that could not be removed is reported later, with the results.
-            let _: io::Result<()> = self.template.paths.saved.remove_folder(&folder_of(dir, job));
-        }
+        self.transaction.on_removed(jobs);
     }
 
     /// Keeps handling `--halt` feedback until all jobs have finished.

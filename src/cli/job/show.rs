@@ -1,6 +1,7 @@
 //! `mutirao job show`: shows the status or result of a job.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
@@ -14,20 +15,29 @@ use mutirao_client::connection::Connection;
 use mutirao_client::engine::terminal::gpu_remarks;
 use mutirao_client::failover::{ask_about, is_standby};
 use mutirao_client::files::bundle::packages_of;
+use mutirao_client::files::outputs::JobOutputs;
+use mutirao_client::files::pending::PendingOutputs;
 use mutirao_client::job_output::{Following, OutputWriter};
+use mutirao_client::transaction::{NamedOutputs, SingleJob, Transaction};
+use mutirao_client::user_files::undo::{LogSubject, is_running};
 use mutirao_client::waiting::{JobWaiter, record_of, status_query};
 use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::command::ImpliedNeeds;
 use mutirao_wire::text::{printable, printable_with_tabs};
-use mutirao_wire::{Body, JobAnswer, JobOutput, JobRecord, JobRef, JobStatus, JobView, RecordsQuery, Watch, shell};
+use mutirao_wire::{
+    Body, JobAnswer, JobId, JobOutput, JobRecord, JobRef, JobStatus, JobView, RecordsQuery, Watch, shell,
+};
 
 use super::inspect::{InspectArgs, show_provenance};
+use crate::cli::batch::retried::save_jobs;
+use crate::cli::exit;
 use crate::cli::names::{self, Access};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, OutputStyle};
-use crate::cli::submit::files::OutputSaver;
 use crate::cli::submit::interruption::{say_on_interrupt, warn_on_interrupt};
+use crate::cli::submit::outputs::OutputSaver;
+use crate::cli::submit::project::InProject;
 use crate::cli::submit::work::{JobArgs, WaitLimit};
 
 /// How often a followed job's progress report is polled while the job is running, and while it is not.
@@ -52,7 +62,7 @@ pub(crate) struct ResultArgs {
     #[arg(short, long)]
     follow: bool,
 
-    /// Download this output file; a job's only output can also be saved under a new name; - for standard output; can be
+    /// Download this output file; a service's only output can also be saved under a new name; - for standard output; can be
     /// repeated
     #[arg(short, long, value_name = "FILE", value_parser = crate::cli::path::parser())]
     output: Vec<PathBuf>,
@@ -113,25 +123,69 @@ fn show(args: &ResultArgs, job: &JobRef, started: Instant) -> u8 {
     let mut printed = lock(&printed);
     let errors = printed.finish(outcome.as_ref().ok());
     let short = RecordsQuery { newest: Some(1), ..RecordsQuery::default() };
-    if !args.json
-        && let Ok(reply) = &outcome
-        && let Body::JobAnswer(answer) = &reply.message.body
-        && let Some(record) = record_of(&mut master, &answer.job.job_id, short)
-    {
+    let view = match outcome.as_ref().map(|reply| &reply.message.body) {
+        Ok(Body::JobAnswer(answer)) => Some(answer.job.clone()),
+        _ => None,
+    };
+    let record = view.as_ref().and_then(|view| record_of(&mut master, &view.job_id, short));
+    if let (Some(record), false) = (&record, args.json) {
         let is_plain = !args.follow && args.output.is_empty() && args.output_dir.is_none();
         if is_plain && record.view.attempt > 0 {
-            show_provenance(&master, &record);
+            show_provenance(&master, record);
         }
-        show_packages(&master, &record);
+        show_packages(&master, record);
         // The warnings about a job that has ended come with its outputs.
         if record.view.status == JobStatus::Running {
             gpu_remarks_on(&mut master, job).iter().for_each(|remark| eprintln!("warning: {remark}"));
         }
     }
-    let saved = Default::default();
-    let saving = OutputSaver::new(&args.output, args.output_dir.as_deref(), &saved);
+    let outputs = NamedOutputs { files: &args.output, dir: args.output_dir.as_deref() };
+    let running = view.filter(|view| !view.status.is_ended());
+    let checkpoint_error = running.and_then(|view| save_checkpoint(&master, &view.job_id, &outputs).err());
+    let saving =
+        OutputSaver { transaction: &Transaction::default(), job: &SingleJob { outputs, ..Default::default() } };
     let rest = |outcome, streamed| format_result(args, outcome, streamed);
-    saving.finish(&master, outcome, args.json, printed.has_output(), rest).with_errors(errors).print()
+    let shown = saving.finish(&master, outcome, args.json, printed.has_output(), rest);
+    let code = shown.with_errors(checkpoint_error.map(|error| error.to_string())).with_errors(errors).print();
+    let collected = match record {
+        Some(record) if outputs.is_empty() => collect(args, &master, record).unwrap_or_else(CommandError::report),
+        _ => exit::OK,
+    };
+    if code == exit::OK { collected } else { code }
+}
+
+/// Saves the files that `submit` has left to a later command in this directory, and returns the exit code.
+fn collect(args: &ResultArgs, master: &Connection, job: JobRecord) -> CliResult {
+    // The jobs of `each` have an input row, and are collected together.
+    let (Some(batch), None, true) = (job.options.batch.clone(), &job.options.row, job.view.status.is_ended()) else {
+        return Ok(exit::OK);
+    };
+    let _root = InProject::of(LogSubject::Batch(batch.as_str()));
+    let here = Path::new(".");
+    let pending = PendingOutputs::of(here);
+    // A command that still waits for its job saves the files itself.
+    if pending.of_job(&job).is_empty() || is_running(batch.as_str(), here) {
+        return Ok(exit::OK);
+    }
+    save_jobs(&args.to, &batch, &[(master.address().clone(), job)], |job| pending.of_job(job))
+}
+
+/// Saves the newest checkpoint of a job that has not ended, if `--output-dir` is given.
+fn save_checkpoint(master: &Connection, job: &JobId, named: &NamedOutputs<'_>) -> io::Result<()> {
+    if named.dir.is_none() {
+        return Ok(());
+    }
+    let outputs = JobOutputs::new(master, job, None, Arc::default());
+    match outputs.tree() {
+        Ok(tree) if tree.is_empty() => {
+            eprintln!("note: the job has saved no checkpoint yet; add --files to save its current files");
+        }
+        Ok(_) => Transaction::default().save_checkpoint(named, job, &outputs)?,
+        Err(error) => {
+            eprintln!("note: nothing was saved: {error}; add --files to save the current files of a running job");
+        }
+    }
+    Ok(())
 }
 
 /// Prints a job's software packages, if any, to standard error, because standard output is reserved for its result.

@@ -15,7 +15,7 @@ use mutirao_client::ask::RequestChannel;
 use mutirao_client::batches::KeepPolicy;
 use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::engine::terminal::{InheritMode, InheritedEnv, TerminalSurvey, exported};
-use mutirao_client::engine::{BatchMode, BatchPlan, long_output_set};
+use mutirao_client::engine::{BatchMode, BatchPlan, PlanSettings, long_output_set};
 use mutirao_client::files::bundle::SoftwareBundle;
 use mutirao_client::project::Project;
 use mutirao_client::waiting::record_of;
@@ -228,25 +228,34 @@ impl JobSettings {
         self.inherited.as_ref()?.shell
     }
 
-    /// Builds the batch engine's plan for submitting jobs with these settings.
-    pub(crate) fn plan(&self, to: &ToArgs, again: bool, has_inputs: bool) -> BatchPlan {
-        let keep = if again { KeepPolicy::Nothing } else { KeepPolicy::UnlessFailed };
-        let mode = if self.update { BatchMode::Update(keep) } else { BatchMode::Add };
-        let mut plan = BatchPlan::new(to.open(), self.options(), mode, super::progress::show);
-        plan.again = again;
-        plan.is_interactive = std::io::IsTerminal::is_terminal(&std::io::stderr());
-        plan.confirm = confirmation::is_possible().then_some(confirmation::ask);
+    /// The settings of a run that `submit` and `each` have in common. `refuses_copy` is as in [`TerminalSurvey`].
+    pub(crate) fn settings(&self, again: bool, has_inputs: bool, refuses_copy: bool) -> PlanSettings {
         let here = self.project.get().map_or_else(|| std::env::current_dir().unwrap_or_default(), Project::directory);
-        plan.survey = Some(TerminalSurvey::new(here));
-        plan.inherited.clone_from(&self.inherited);
+        let mut survey = TerminalSurvey::new(here);
+        survey.refuses_copy = refuses_copy;
         let has_inputs = has_inputs || self.project.get().is_some();
-        plan.misses_edits = self.update && !has_inputs && !again && plan.options.after.is_none();
+        PlanSettings {
+            again,
+            is_interactive: std::io::IsTerminal::is_terminal(&std::io::stderr()),
+            confirm: confirmation::is_possible().then_some(confirmation::ask),
+            survey: Some(survey),
+            inherited: self.inherited.clone(),
+            misses_edits: self.update && !has_inputs && !again && self.options().after.is_none(),
+            ..PlanSettings::default()
+        }
+    }
+
+    /// Builds the batch engine's plan for submitting jobs with these settings.
+    pub(crate) fn plan(&self, to: &ToArgs, settings: PlanSettings) -> BatchPlan {
+        let keep = if settings.again { KeepPolicy::Nothing } else { KeepPolicy::UnlessFailed };
+        let mode = if self.update { BatchMode::Update(keep) } else { BatchMode::Add };
+        let mut options = self.options();
         if self.setup.is_some() {
             // Workers use a job's file set to decide whether the setup has already run for it, so give jobs without
             // inputs one shared, empty set.
-            plan.options.files = Some(long_output_set());
+            options.files = Some(long_output_set());
         }
-        plan
+        BatchPlan::new(to.open(), options, mode, settings, super::progress::show)
     }
 
     /// These settings as text, for the key under which a submission is recorded for resuming. The text is frozen, so

@@ -30,13 +30,14 @@ use mutirao_client::engine::written_twice::WrittenTwice;
 use mutirao_client::engine::{self, BatchPlan, JobDraft, JobSource, NextJob, SubmitSummary};
 use mutirao_client::files::datasets::JobDatasets;
 use mutirao_client::files::inputs::{InputFiles, InputNaming};
+use mutirao_client::transaction::{RunFiles, Transaction};
 use mutirao_client::waiting::check_no_worker;
 use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::text::counted;
 use mutirao_wire::text::{TextDecoder, printable};
 use mutirao_wire::time::age_text;
-use mutirao_wire::{JobOptions, MAX_AFTER, MAX_SERVICES, Needs, ServiceName};
+use mutirao_wire::{BatchName, JobOptions, MAX_AFTER, MAX_SERVICES, Needs, ServiceName};
 use tempfile::SpooledTempFile;
 
 use super::SubmitArgs;
@@ -61,11 +62,11 @@ pub(crate) fn submit(args: &SubmitArgs, path: &Path) -> CliResult {
     let mut plan = args.plan();
     let file = JobFile::new(args, path, &plan)?;
     let mut inputs = file.find_inputs()?;
-    let (mut jobs, digest) = file.check(&mut plan, &mut inputs)?;
+    let (mut jobs, digest) = file.check(&plan, &mut inputs)?;
     if let Some(bundle) = &args.job.bundle {
         bundle.send_with(&mut inputs)?;
     }
-    file.resume(&mut plan, digest, inputs);
+    file.resume(&mut plan, digest, &jobs.stats, inputs);
     if args.dry_run {
         let drafts = iter::from_fn(|| jobs.next_valid().transpose()).map(|next| Ok(next?.1));
         return preview(plan, drafts, args.json);
@@ -98,6 +99,8 @@ struct JobFile<'a> {
 struct JobFileStats {
     total: usize,
     bad: InputProblems,
+    /// The batches of the jobs, up to a limit.
+    batches: Vec<BatchName>,
     /// The position of the first job for each combination of service and resource requirements.
     firsts: BTreeMap<(ServiceName, Needs), JobPosition>,
     /// The first command that sets no time limit.
@@ -105,19 +108,18 @@ struct JobFileStats {
 }
 
 impl JobFileStats {
-    /// Counts a job, and adds to the plan the job's batch and the newest option that the master must support for it.
-    /// Fails if the job is too large to send.
+    /// Counts a job of the run with this id. Fails if the job is too large to send.
     fn add(
         &mut self,
         position: JobPosition,
         JobDraft { submit, options, .. }: JobDraft,
-        plan: &mut BatchPlan,
+        run: &str,
     ) -> Result<(), String> {
         let copy = JobDraft::new(submit.clone(), options.clone());
-        EncodedJob::new(&plan.record.run, position.to_string(), copy, ()).map_err(|error| error.to_string())?;
+        EncodedJob::new(run, position.to_string(), copy, ()).map_err(|error| error.to_string())?;
         self.total += 1;
-        if plan.batches.len() < MAX_AFTER {
-            plan.batches.extend(options.batch.filter(|batch| !plan.batches.contains(batch)));
+        if self.batches.len() < MAX_AFTER {
+            self.batches.extend(options.batch.filter(|batch| !self.batches.contains(batch)));
         }
         if submit.timeout.is_none() && submit.service.as_str() == "shell" {
             self.first_without_limit.get_or_insert(position);
@@ -132,9 +134,9 @@ impl JobFileStats {
 impl<'a> JobFile<'a> {
     fn new(args: &'a SubmitArgs, path: &'a Path, plan: &BatchPlan) -> CliResult<JobFile<'a>> {
         let setup = args.job.setup(Shell::Sh);
-        let written_twice = WrittenTwice::find(&args.to.open(), &plan.options, &args.files.paths());
+        let written_twice = WrittenTwice::find(&args.to.open(), plan.options(), &args.files.paths());
         let datasets = args.files.datasets()?;
-        Ok(JobFile { args, path, options: plan.options.clone(), setup, written_twice, datasets })
+        Ok(JobFile { args, path, options: plan.options().clone(), setup, written_twice, datasets })
     }
 
     fn find_inputs(&self) -> CliResult<InputFiles> {
@@ -174,8 +176,8 @@ impl<'a> JobFile<'a> {
         Ok(next.map(|(position, draft)| (position, draft.and_then(review))))
     }
 
-    /// Checks every line, and completes the plan and the inputs. Returns the jobs, and the digest of the file.
-    fn check(&self, plan: &mut BatchPlan, inputs: &mut InputFiles) -> CliResult<(FileJobSource<'_>, Vec<u8>)> {
+    /// Checks every line, and completes the inputs. Returns the jobs, and the digest of the file.
+    fn check(&self, plan: &BatchPlan, inputs: &mut InputFiles) -> CliResult<(FileJobSource<'_>, Vec<u8>)> {
         let JobFile { args, path, .. } = self;
         let read_error = |error| self.read_error(error);
         let source: Box<dyn Read> = if path.as_os_str() == "-" {
@@ -186,19 +188,19 @@ impl<'a> JobFile<'a> {
         let mut text = SpoolingReader::new(TextDecoder::new(source));
         let mut reader = JobFileReader::new(&mut text);
         let mut stats = JobFileStats::default();
-        let saved = &args.files.saved(&args.job, false);
-        let incidental = inputs.exclude_saved_outputs(saved);
+        let batch = self.options.batch.clone();
+        let mut transaction = Transaction::open(RunFiles { batch, is_update: args.job.update, ..RunFiles::default() });
+        transaction.leave_out_outputs(inputs);
         let mut misplaced = None;
-        plan.batches.clear();
         // Stop at an overlong line unless bad lines are skipped, because it may never end.
         while (args.skip_bad || !reader.is_in_long_line)
             && let Some((position, draft)) = self.read(&mut reader)?
         {
             if let Ok(draft) = &draft {
-                inputs.add_named(incidental.named(&draft.submit.params, &[], saved))?;
+                transaction.add_named(inputs, &draft.submit.params)?;
                 misplaced = misplaced.or_else(|| InputPlacement::copies(&args.files.input, &draft.submit.params).1);
             }
-            if let Err(what) = draft.and_then(|draft| stats.add(position, draft, plan)) {
+            if let Err(what) = draft.and_then(|draft| stats.add(position, draft, &plan.record().run)) {
                 stats.bad.add(position.line, what);
             }
         }
@@ -216,9 +218,6 @@ impl<'a> JobFile<'a> {
         if let Some(input) = misplaced {
             eprintln!("warning: {}", mutirao_batch::unsent::flattened_input_note(&input));
         }
-        plan.total = Some(stats.total);
-        // With `--wait`, standard output is reserved for the results.
-        plan.shows_answers = args.json && args.wait.is_none();
         let (text, digest) = text.finish().map_err(read_error)?;
         let bar = progress_bar(stats.total);
         let refused = InputProblems::default();
@@ -237,7 +236,7 @@ impl<'a> JobFile<'a> {
     }
 
     /// Sets the plan's shared inputs, and resumes any interrupted run with the same file, variables, setup and inputs.
-    fn resume(&self, plan: &mut BatchPlan, mut run_key: Vec<u8>, mut inputs: InputFiles) {
+    fn resume(&self, plan: &mut BatchPlan, mut run_key: Vec<u8>, stats: &JobFileStats, inputs: InputFiles) {
         if !self.args.job.env.is_empty() {
             run_key.extend(format_stable("%", &[&self.args.job.env]).0.bytes());
         }
@@ -248,22 +247,13 @@ impl<'a> JobFile<'a> {
         }
         run_key.extend(self.args.job.run_key_paths().0.bytes());
         run_key.extend(self.datasets.fingerprint().bytes());
-        // Earlier releases included the files' modification times in the key. Compute that key too, so that their
-        // interrupted submissions can be resumed.
-        let with_times = [&run_key, inputs.root().to_string().as_bytes()].concat();
-        if !inputs.is_empty() {
-            plan.share(inputs);
-            plan.flattened.clone_from(&self.args.files.input);
-        }
-        run_key.extend(plan.content.bytes());
-        plan.is_private = !self.args.files.input.is_empty();
-        plan.resume_same_jobs(if plan.has_record(&with_times) { &with_times } else { &run_key });
+        let total = stats.total;
+        plan.resume_same_jobs(&run_key, total, stats.batches.clone(), inputs);
 
-        let total = plan.total.unwrap_or_default();
-        let before = plan.record.count.min(total);
-        let done = format!("{total} jobs were already accepted {} ago", age_text(plan.record.age));
+        let before = plan.record().count.min(total);
+        let done = format!("{total} jobs were already accepted {} ago", age_text(plan.record().age));
         let again = "To submit all jobs again, add --again";
-        if before > 0 && before == total && plan.wait.is_some() {
+        if before > 0 && before == total && plan.settings().wait.is_some() {
             eprintln!("all {done}; waiting only for their results. {again}");
         } else if before > 0 {
             let rest = total - before;

@@ -1,89 +1,91 @@
-//! Prepares a job for the `--output` and `--output-dir` options of `mutirao submit` before it is sent.
+//! Saves and prints the outputs of one job, for `mutirao submit` and `mutirao job show`. An interrupted download resumes
+//! when the command is run again.
 
-use std::io;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
 
-use mutirao_client::engine::naming::name_in_job;
-use mutirao_client::files::incidental::named_paths;
-use mutirao_client::files::inputs::InputFiles;
+use mutirao_client::ask::{AskError, NodeReply};
+use mutirao_client::command_result;
+use mutirao_client::connection::Connection;
+use mutirao_client::engine::checkpoints::CheckpointWarnings;
+use mutirao_client::engine::saving::{copy_result, copy_stream, left_behind_message, parent_warning};
+use mutirao_client::engine::terminal::TerminalWarnings;
 use mutirao_client::files::is_dash;
-use mutirao_client::files::saved::SavedOutputs;
-use mutirao_files::listing::escape;
-use mutirao_wire::command::CommandSpec;
-use mutirao_wire::shell::shell_word;
-use mutirao_wire::{Json, MAX_JSON_BYTES, Submit, is_shell};
+use mutirao_client::files::outputs::JobOutputs;
+use mutirao_client::transaction::{SingleJob, Transaction};
+use mutirao_wire::files::{LEFT_BEHIND_FIELD, RESULT_IN_FILE};
+use mutirao_wire::text::one_line;
+use mutirao_wire::{Body, Stream};
 
-use super::files::SubmitFileArgs;
-use super::job_args::JobSettings;
+use crate::cli::output::command_output::CommandOutput;
 
-impl SubmitFileArgs {
-    pub(super) fn has_outputs(&self) -> bool {
-        !self.output.is_empty() || self.output_dir.is_some()
+/// Where the files of a job go.
+pub(crate) struct OutputSaver<'a> {
+    pub(crate) transaction: &'a Transaction,
+    pub(crate) job: &'a SingleJob<'a>,
+}
+
+impl OutputSaver<'_> {
+    pub(super) fn is_wanted(&self) -> bool {
+        !self.job.outputs.is_empty() || self.transaction.merges()
     }
 
-    /// The options that make `mutirao job show` save the same outputs, each preceded by a space.
-    pub(super) fn output_options(&self) -> String {
-        let options = self
-            .output
-            .iter()
-            .map(|path| ("--output", path))
-            .chain(self.output_dir.iter().map(|dir| ("--output-dir", dir)));
-        options.map(|(option, path)| format!(" {option} {}", shell_word(&path.to_string_lossy()))).collect()
-    }
-
-    /// `returns_files` means that the job's changes are merged into the current directory, without a project.
-    pub(super) fn saved(&self, job: &JobSettings, returns_files: bool) -> SavedOutputs {
-        let root = job.project.get().map(|project| project.root.clone()).or_else(|| returns_files.then(|| ".".into()));
-        let destinations = self.output.iter().chain(&self.output_dir).cloned().chain(root);
-        SavedOutputs::new(job.options().batch.as_ref(), destinations, job.update)
-    }
-
-    /// Removes from the inputs any files that were saved earlier as this batch's outputs, unless the job refers to them
-    /// by name.
-    pub(super) fn leave_out_saved(
+    /// Saves a finished job's outputs, and prints any output that was too long for its result. `render` builds the rest
+    /// of the command's output, and is told whether the job's streams have already been printed.
+    pub(crate) fn finish(
         &self,
-        inputs: &mut InputFiles,
-        params: &Json,
-        saved: &SavedOutputs,
-    ) -> io::Result<()> {
-        let whole = saved.merging_command.map(|_| Default::default());
-        let outputs = Vec::from_iter(self.output.iter().map(|path| name_in_job(path)).chain(whole));
-        let named = inputs.exclude_saved_outputs(saved).named(params, &outputs, saved);
-        inputs.add_named(named)
-    }
-
-    /// Registers the wanted outputs with `saved` and in the job's parameters. Call it after comparing the job with
-    /// earlier ones, because `--output` is not part of a job's identity.
-    pub(super) fn expect_outputs(&self, submit: &mut Submit, saved: &SavedOutputs) {
-        for path in self.output.iter().chain(&self.output_dir) {
-            saved.expect_output(path, self.input.iter().any(|input| name_in_job(input) == name_in_job(path)));
+        master: &Connection,
+        outcome: Result<NodeReply, AskError>,
+        json: bool,
+        streamed: bool,
+        render: impl FnOnce(Result<NodeReply, AskError>, bool) -> CommandOutput,
+    ) -> CommandOutput {
+        let job = match outcome.as_ref().map(|reply| &reply.message.body) {
+            Ok(Body::JobAnswer(answer)) if answer.job.status.is_ended() => answer.job.clone(),
+            _ => return render(outcome, streamed),
+        };
+        TerminalWarnings::default().report(&job, master, super::progress::show);
+        CheckpointWarnings::default().report(&job.job_id, job.result.as_ref(), super::progress::show);
+        let outputs = JobOutputs::new(master, &job.job_id, job.result.as_ref(), Arc::default());
+        let result = &outputs.result;
+        if let (Some(warning), false) = (parent_warning(&job.job_id, result), self.transaction.merges()) {
+            eprintln!("warning: {warning}");
         }
-        let mut spec = CommandSpec::parse(&submit.params);
-        if self.output.is_empty() || !is_shell(&submit.service, &submit.method) || !spec.is_object() {
-            return;
-        }
-        let named = named_paths(&submit.params, true);
-        let mut outputs = Vec::new();
-        let mut without_directories = Vec::new();
-        for path in self.output.iter().filter(|path| !is_dash(path)) {
-            let name = name_in_job(path);
-            // List the outputs whose parent directory the worker must not create in advance, because a `mkdir out` in
-            // the command or its script would then fail. That is a risk if the command names the directory. It is also
-            // one if the user created the local directory by hand, since such a script may call `mkdir` too.
-            let is_expected = || named.contains(&name) || path.parent().is_some_and(|dir| saved.has_created(dir));
-            if name.depth() > 1 && (named.iter().any(|dir| name.is_below(dir)) || !is_expected()) {
-                without_directories.push(escape(&name));
+        let is_long = result.as_str() == RESULT_IN_FILE;
+        let is_cut = !streamed && command_result::truncation_note(result).is_some();
+        let is_stored = || is_long || (is_cut && outputs.tree().is_ok_and(|tree| !tree.is_empty()));
+        if !self.is_wanted() && (json || !is_stored()) {
+            let mut shown = render(outcome, streamed);
+            if result.member(LEFT_BEHIND_FIELD).is_some() {
+                shown.err.extend(left_behind_message(&outputs).map(|text| format!("warning: {}\n", one_line(&text))));
             }
-            outputs.push(escape(&name));
+            return shown;
         }
-        if !outputs.is_empty() {
-            spec.optional_outputs = outputs;
+        let mut shown = render(outcome, true);
+        // Files that the worker could not deliver are only an error with `--output-dir`. With `--output` alone, the
+        // user has named all wanted files.
+        match left_behind_message(&outputs) {
+            Some(_) if self.transaction.merges() => {}
+            Some(text) if self.job.outputs.dir.is_some() => shown = shown.with_errors([text]),
+            Some(text) => shown.err += &format!("warning: {}\n", one_line(&text)),
+            None => {}
         }
-        if !without_directories.is_empty() {
-            spec.without_directories = without_directories;
+        let saved = self.transaction.apply_single(self.job, &job, &outputs);
+        // What the job has printed is shown even if its files cannot be saved, because it may say why.
+        let prints = !saved.as_ref().is_ok_and(|took_result| *took_result)
+            && !self.job.outputs.files.iter().any(|path| is_dash(path));
+        let has_streams = command_result::stream_tail(result, Stream::Err).is_some() && !streamed;
+        let print = || {
+            if has_streams {
+                copy_stream(&outputs, Stream::Err, &mut io::stderr())?;
+            }
+            if prints && (has_streams || is_long) { copy_result(&outputs, &mut io::stdout()) } else { Ok(()) }
+        };
+        if !json && (!prints || is_long || has_streams) {
+            shown.out.clear();
         }
-        let params = spec.to_params();
-        if params.as_str().len() <= MAX_JSON_BYTES {
-            submit.params = params;
-        }
+        let printed = if json { Ok(()) } else { print() };
+        let error = saved.map(drop).and(printed).err();
+        shown.with_errors(error.filter(|error| error.kind() != ErrorKind::BrokenPipe).map(|it| it.to_string()))
     }
 }

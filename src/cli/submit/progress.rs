@@ -59,7 +59,7 @@ pub(crate) fn show(event: EngineEvent<'_>) {
 
 /// Prints what `--update` would do with these jobs, without submitting them. Returns the exit code.
 pub(crate) fn preview(plan: BatchPlan, drafts: impl IntoIterator<Item = CliResult<JobDraft>>, json: bool) -> CliResult {
-    let batch = plan.options.batch.as_ref().map(ToString::to_string).unwrap_or_default();
+    let batch = plan.options().batch.as_ref().map(ToString::to_string).unwrap_or_default();
     let report = plan.preview(drafts)?;
     let fields = json!({"BATCH": batch, "KEPT": report.kept, "RESTORED": report.restored, "RUN": report.run, "REMOVED": report.removed});
     let line = if json { fields.to_string() } else { format!("{batch}: {report}") };
@@ -127,6 +127,11 @@ fn style() -> Result<ProgressStyle, TemplateError> {
         .with_key("rate", rate))
 }
 
+/// Says how to get the files of a detached run.
+pub(crate) fn collection_hint(batch: &mutirao_wire::BatchName) -> String {
+    format!("to save the output files, run in this directory: {} batch results {batch} --wait", mutirao_os::PROGRAM)
+}
+
 /// Reports why a submission is stalled. On Ctrl-C or SIGTERM, it reports how many jobs were accepted and exits.
 #[derive(Clone)]
 pub(crate) struct SubmitMonitor(Arc<Mutex<MonitorState>>);
@@ -135,14 +140,14 @@ impl SubmitMonitor {
     /// Starts monitoring until the process exits. `resume_hint` says how to continue after an interruption.
     pub(crate) fn start(run: &BatchRun, resume_hint: String, bar: &ProgressBar) -> CliResult<SubmitMonitor> {
         let watch = SubmitMonitor(Arc::new(Mutex::new(MonitorState {
-            total: run.plan.total,
+            total: run.plan.settings().total,
             resume_hint,
             ..MonitorState::default()
         })));
         let spawn_error = |error| CommandError::from(format!("cannot start a thread: {error}"));
         let marks = run.marks.share();
         let interrupts = interrupts(false).map_err(spawn_error)?;
-        let path = run.plan.record.path().map(ToOwned::to_owned);
+        let path = run.plan.record().path().map(ToOwned::to_owned);
         let seen = watch.clone();
         // This thread must not touch the progress bar, which stays locked while standard output is blocked.
         let await_interrupt = move || {

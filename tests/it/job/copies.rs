@@ -135,7 +135,7 @@ fn files_and_the_longest_parameters_and_results_are_copied() {
     let echoes = [long, deep].map(|params| (first.submit("system.echo", params.clone()), params));
     echoes.iter().for_each(|(job, _)| assert_eq!(first.result(job)["STATUS"], "OK"));
     fs::write(site.path("in"), "abc\n".repeat(100_000)).unwrap();
-    site.ok(&format!("submit --to {to} --key done shell.run --input in --output seen -- cp in out"));
+    site.ok(&format!("submit --to {to} --key done shell.run --input in --output-dir seen -- cp in out"));
     fs::create_dir_all(site.path("tree/empty")).unwrap();
     site.ok(&format!("submit --to {to} --key tree shell.run --input tree --wait -- cp -R tree copy"));
     first_worker.kill();
@@ -145,8 +145,8 @@ fn files_and_the_longest_parameters_and_results_are_copied() {
     let _worker = worker_for(&second, "w2");
     let to = second.address();
     for key in ["done", "waiting"] {
-        succeeds(&mut site.command(&format!("job show --to {to} --key {key} --wait --output {key}")));
-        assert!(fs::read(site.path(key)).unwrap() == fs::read(site.path("in")).unwrap(), "{key}");
+        succeeds(&mut site.command(&format!("job show --to {to} --key {key} --wait --output {key}/out")));
+        assert!(fs::read(site.path(key).join("out")).unwrap() == fs::read(site.path("in")).unwrap(), "{key}");
     }
     site.ok(&format!("job show --to {to} --key tree --wait --output-dir saved"));
     assert!(site.path("saved/copy/empty").is_dir());
@@ -209,7 +209,7 @@ fn a_download_is_told_to_try_again_until_a_restarted_master_has_heard_from_the_o
     let _worker = worker_for(&first, "w");
     submit(&first, "ready", "true");
     fs::write(site.path("in"), "abc").unwrap();
-    site.ok(&format!("submit --to {} --key done shell.run --input in --output seen -- cp in out", first.address()));
+    site.ok(&format!("submit --to {} --key done shell.run --input in --output-dir seen -- cp in out", first.address()));
     let job = first.ask(&json!({"TASK": "RESULT", "KEY": "done"}));
     let target = format!("/results/{}/out", job["JOB_ID"].as_str().unwrap());
     let port = first.node.port;

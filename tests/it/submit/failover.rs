@@ -142,7 +142,7 @@ fn a_local_file_is_not_replaced_by_an_output_that_does_not_exist() {
     let _worker = worker(&master, "w", &["--allow-exec"]);
     let to = master.address();
     fs::write(site.path("report"), "yesterday").unwrap();
-    site.fails(&format!("submit --to {to} shell.run --output report -- true"), 1, "is unchanged");
+    site.fails(&format!("submit --to {to} shell.run --output report -- true"), 1, "wrote no such file");
     assert_eq!(fs::read_to_string(site.path("report")).unwrap(), "yesterday");
 
     let id = site.ok(&format!("submit --to {to} --batch b shell.run --input report -- cp report copy"));

@@ -94,7 +94,7 @@ fn commands_get_files_and_leave_files() {
         site.ok(&format!("{submit} --input ação --output copy -- cp ação copy"));
         assert_eq!(
             succeeds(
-                site.command(&format!("{submit} --input - --output piped -- cat"))
+                site.command(&format!("{submit} --input - --output piped -- dd of=piped status=none"))
                     .stdin(fs::File::open(site.path("ação")).unwrap())
             ),
             ""
@@ -109,7 +109,7 @@ fn commands_get_files_and_leave_files() {
 
     site.fails(&format!("{submit} --output all/copy -- cp missing copy"), 1, "missing");
     assert_eq!(read(&site, "all/copy"), b"1\n");
-    site.fails(&format!("{submit} --output long -- seq 300000"), 1, "--max-file-bytes");
+    site.fails(&format!("{submit} --output - -- seq 300000"), 1, "--max-file-bytes");
     noise(&site, "large", 2 << 20);
     site.fails(&format!("{submit} --input large -- cat"), 1, "--max-file-bytes");
     site.fails(&format!("{submit} --input absent -- cat"), 1, "absent: ");
@@ -245,8 +245,9 @@ fn files_pass_tokens_and_tls() {
         let master = site.node(&format!("--secret-file secret {tls}"));
         let to = master.address();
         let _worker = site.node(&format!("worker --master {to} --allow-exec --token-file worker {tls}"));
-        let job =
-            site.ok(&format!("submit --to {to} {tls} --token-file client --json shell --input in --output out -- cat"));
+        let job = site.ok(&format!(
+            "submit --to {to} {tls} --token-file client --json shell --input in --output out -- cp in out"
+        ));
         assert!(read(&site, "out") == bytes);
         fs::remove_file(site.path("out")).unwrap();
         site.fails(&format!("submit --to {to} {tls} sleep --input in"), 1, "protected");
@@ -268,7 +269,7 @@ fn a_killed_client_continues_its_upload_and_its_download() {
     let bytes = noise(&site, "in", BIG);
     for dir in [master.directory(), &site.path("")] {
         let mut client =
-            site.spawn(&format!("submit --to {} --key k shell --input in --output out -- cat", relay.address));
+            site.spawn(&format!("submit --to {} --key k shell --input in --output out -- cp in out", relay.address));
         wait_for_half(dir);
         client.kill();
     }
@@ -286,7 +287,10 @@ fn killing_the_master_or_the_worker_during_a_transfer_loses_nothing() {
     let back = TruncatingRelay::to(&master);
     let bytes = noise(&site, "in", BIG);
     // Make the output differ from the input, because identical content would not be transferred.
-    let mut client = site.spawn(&format!("submit --to {} --key k shell --input in -- tail -c +2", front.address));
+    let mut client = site.spawn(&format!(
+        "submit --to {} --key k shell --input in -- dd if=in of=out bs=1M skip=1 iflag=skip_bytes",
+        front.address
+    ));
     wait_for_half(master.directory());
     master.crash();
     assert!(client.wait().0.success() && front.has_resumed(0));
@@ -313,7 +317,8 @@ fn a_borrowed_worker_uses_the_files_of_its_borrower() {
     let _worker = worker(&owner, "w", &["--allow-exec"]);
     let bytes = noise(&site, "in", 100_000);
     let to = site.node(&format!("--peer {} --capacity 1 --hold 0.1 --cpu-threshold 0", owner.address()));
-    let submit = |name| site.spawn(&format!("submit --to {} shell --input in --output {name} -- cat", to.address()));
+    let submit =
+        |name| site.spawn(&format!("submit --to {} shell --input in --output {name} -- cp in {name}", to.address()));
     for (name, mut client) in ["a", "b", "c"].map(|name| (name, submit(name))) {
         assert!(client.wait().0.success() && read(&site, name) == bytes);
     }

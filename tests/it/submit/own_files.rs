@@ -114,15 +114,15 @@ fn a_file_of_the_user_is_replaced_only_by_what_was_meant_and_keeps_its_mode() {
     let fixture = UserFilesFixture::new();
     fixture.ok("echo good > model; chmod 600 model");
     for rest in ["-- sh -c 'echo bad | tee log'", "-- true", "--key k --input model -- echo bad"] {
-        fixture.assert_stderr(&format!("node submit --output model shell.run {rest}"), 1, "the file is unchanged");
+        fixture.assert_stderr(&format!("node submit --output model shell.run {rest}"), 1, "wrote no such file");
     }
-    fixture.assert_stderr("echo edited >> model; node job show --key k --output model", 1, "the file is unchanged");
+    fixture.assert_stderr("echo edited >> model; node job show --key k --output model", 1, "wrote no such file");
     assert_eq!(fixture.ok("cat model"), "good\nedited\n");
-    for (line, content) in [("echo 1 > model", "1\n"), ("echo 2 > output", "2\n"), ("echo 3", "3\n")] {
+    for (line, content) in [("echo 1 > model", "1\n"), ("echo 2 > $OUTPUT", "2\n")] {
         fixture.ok(&format!("node submit --key {} --output model shell.run -- sh -c '{line}'", content.trim()));
         assert_eq!(fixture.ok("cat model; find model ! -perm 600"), content);
     }
-    assert_eq!(fixture.ok("echo old > model; node job show --key 3 --output model; cat model"), "3\n");
+    assert_eq!(fixture.ok("echo old > model; node job show --key 2 --output model; cat model"), "2\n");
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn saved_outputs_and_caches_are_no_inputs_unless_they_are_named() {
     fixture.assert_stderr(&list, 0, "2 kept");
     assert_eq!(fixture.ok(&format!("{each} 'ls out; cp \"out/b c\" out/{{}}' ::: d")), "a\nb c\n");
     assert_eq!(fixture.ok("ls out"), "a\nb c\nd\n");
-    let submit = "node submit --batch one --update --input . --output new/list -- ls";
+    let submit = "node submit --batch one --update --input . --output new/list -- sh -c 'ls > new/list'";
     fixture.assert_stderr(&format!("{submit} && {submit}"), 0, "1 kept");
     let file =
         r#"echo '{"SERVICE":"shell","PARAMS":{"line":"ls"}}' | node submit --file - --batch f --update --input ."#;
@@ -216,7 +216,7 @@ fn saved_outputs_and_caches_are_no_inputs_unless_they_are_named() {
 fn a_retry_that_waits_saves_the_outputs_of_the_failed_jobs() {
     let fixture = UserFilesFixture::new();
     fixture.assert_stderr("node each --batch b --output {} \"cp $PWD/late {}\" ::: a", 1, "batch retry b");
-    fixture.assert_stderr("node submit --batch b --output b -- cat $PWD/late", 1, "late");
+    fixture.assert_stderr("node submit --batch b --output b -- cp $PWD/late b", 1, "late");
     fixture.assert_stderr("echo 1 > late; node batch retry b", 0, "batch results b --wait");
     fixture.ok("node batch retry b --wait");
     assert_eq!(fixture.ok("cat a b"), "1\n1\n");

@@ -5,26 +5,24 @@
 //! [`FailureLog::record`].
 //!
 //! ```text
-//!   saver      where the files of a job go, also when an earlier command submitted it
 //!   failures   which failures are news, and what may help
 //!   order      holds jobs back, so that they are shown in input order
 //! ```
 
 mod failures;
 mod order;
-mod saver;
 
 use std::io;
 
 pub use failures::{FailureLog, Rerun};
 use mutirao_client::command_result::printed_bytes;
 use mutirao_client::engine::results::CollectedJob;
-use mutirao_client::engine::saving::{JobDescription, left_behind_message, make_dir, parent_warning};
+use mutirao_client::engine::saving::{JobDescription, left_behind_message, parent_warning};
 use mutirao_client::files::outputs::JobOutputs;
+use mutirao_client::transaction::Transaction;
 use mutirao_files::attached::OutputsSummary;
 use mutirao_wire::files::LEFT_BEHIND_FIELD;
 pub use order::InputOrder;
-pub use saver::{JobSaver, NoNamedOutputs};
 
 /// A job that has ended, with what is needed to save its outputs.
 pub type FinishedJob<'a> = CollectedJob<'a, JobDescription>;
@@ -54,7 +52,7 @@ pub struct Tally {
 /// The state of one command's collection.
 #[derive(Default)]
 pub struct Collector {
-    pub saver: JobSaver,
+    pub transaction: Transaction,
     pub failures: FailureLog,
     pub tally: Tally,
     pub delivery: Delivery,
@@ -63,10 +61,8 @@ pub struct Collector {
 }
 
 impl Collector {
-    /// Starts a collection. Creates the saver's `dir` up front, so that a bad path fails before any work is done.
-    pub fn new(saver: JobSaver) -> io::Result<Collector> {
-        saver.dir.iter().try_for_each(|dir| make_dir(dir, &saver.saved))?;
-        Ok(Collector { saver, ..Collector::default() })
+    pub fn new(transaction: Transaction) -> Collector {
+        Collector { transaction, ..Collector::default() }
     }
 
     /// Counts a job, and returns warnings about its files. Each kind is given for one job only, and not at all if
@@ -76,11 +72,11 @@ impl Collector {
         self.tally.failed += usize::from(!job.status.is_ok());
         let mut warnings = Vec::new();
         let Some(result) = job.result else { return warnings };
-        if !self.saver.wants(job) && OutputsSummary::from_result(result).is_some_and(|files| files.count > 0) {
+        if !self.transaction.wants(job) && OutputsSummary::from_result(result).is_some_and(|files| files.count > 0) {
             self.tally.left_on_master += 1;
         }
-        let is_merged = !self.saver.merges.is_empty();
-        if !(self.has_warned_of_left_behind || is_merged || self.saver.dir.is_some())
+        let is_merged = self.transaction.merges();
+        if !(self.has_warned_of_left_behind || is_merged || self.transaction.folders_in().is_some())
             && result.as_str().contains(LEFT_BEHIND_FIELD)
         {
             warnings.extend(left_behind_message(&outputs()).map(|text| format!("job {}: {text}", job.id)));
@@ -97,7 +93,7 @@ impl Collector {
 
     /// Whether the job is a successful command with nothing to save or print, so that the other steps can be skipped.
     pub fn is_silent(&self, job: &FinishedJob<'_>) -> bool {
-        !self.saver.wants(job)
+        !self.transaction.wants(job)
             && job.status.is_ok()
             && job.info.is_shell
             && job.result.and_then(printed_bytes) == Some(0)
@@ -105,11 +101,8 @@ impl Collector {
 
     /// Saves the files of a job that the user has asked for. An error means that some are missing.
     pub fn save(&mut self, job: &FinishedJob<'_>, outputs: &JobOutputs) -> io::Result<()> {
-        if !job.status.is_ok() && !job.info.outputs.is_empty() {
-            self.saver.saved.postpone(job.id, &job.info.outputs);
-            self.failures.has_postponed = true;
-        }
-        let saved = self.saver.save(job, outputs);
+        self.failures.has_postponed |= !job.status.is_ok() && !job.info.outputs.is_empty();
+        let saved = self.transaction.apply(job, outputs);
         self.tally.unsaved += usize::from(job.status.is_ok() && !matches!(saved, Ok(true)));
         saved.map(drop)
     }
@@ -122,6 +115,6 @@ impl Collector {
 
     /// Whether collection stopped before the files of all jobs were saved. `total` is the number of jobs, if known.
     pub fn has_left_unsaved(&self, total: Option<u64>) -> bool {
-        self.saver.expects_files && total != Some(self.tally.all)
+        self.transaction.expects_files() && total != Some(self.tally.all)
     }
 }

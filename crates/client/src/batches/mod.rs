@@ -78,6 +78,7 @@ impl Client {
             self.node.duplicate(),
             common_options,
             BatchMode::Update(KeepPolicy::UnlessFailed),
+            engine::PlanSettings::default(),
             |event| log::debug!("{event}"),
         );
         let run = plan.start().map_err(engine::Error::into_public)?;

@@ -91,13 +91,17 @@ impl InputChanges {
         let Some((path, previous)) = plan.named_batches().next().and_then(load) else { return InputChanges::default() };
         let current = RecordedInputs {
             shared: plan.shared.iter().flat_map(InputFiles::fingerprints).collect(),
-            variables: plan.inherited.as_ref().map(fingerprints_of).unwrap_or_default(),
-            first_digest: match &plan.inherited {
+            variables: plan.settings.inherited.as_ref().map(fingerprints_of).unwrap_or_default(),
+            first_digest: match &plan.settings.inherited {
                 Some(inherited) => previous.first_digest.clone().or_else(|| Some(inherited.digest.clone())),
                 None => Some(String::new()),
             },
             // Record the directory only for the command line. A library caller's working directory is meaningless.
-            directory: plan.survey.as_ref().and_then(|_| std::env::current_dir().ok()?.to_str().map(str::to_owned)),
+            directory: plan
+                .settings
+                .survey
+                .as_ref()
+                .and_then(|_| std::env::current_dir().ok()?.to_str().map(str::to_owned)),
             ..RecordedInputs::default()
         };
         InputChanges {

@@ -33,7 +33,7 @@
 //! | caller | calls | because |
 //! |---|---|---|
 //! | `each`, `submit --file` | `BatchPlan::start`, `BatchRun::submit_all` | there may be millions of jobs |
-//! | `submit` | `BatchPlan::prepare_one`, `single::send` | the job's output is passed on from its start |
+//! | `submit` | `Transaction::prepare_single`, `single::send` | the job's output is passed on from its start |
 //! | `Client::update_batch` | `BatchPlan::start`, `BatchRun::submit_sequentially` | its error is the first refusal |
 //! | the bridge | `JobRelay` | calls arrive as finished lines, and each can be cancelled |
 
@@ -70,7 +70,7 @@ use mutirao_files::TreePath;
 use mutirao_files::after::DIRECTORY;
 use mutirao_os::PROGRAM;
 use mutirao_wire::{Address, BatchName, JobId};
-pub use plan::{BatchMode, BatchPlan};
+pub use plan::{BatchMode, BatchPlan, PlanSettings};
 pub use run::{BatchRun, JobDraft, long_output_set, new_key};
 pub use stream::{JobSource, NextJob, SUBMIT_TIMEOUT, SubmitSummary};
 

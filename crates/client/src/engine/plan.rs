@@ -30,26 +30,15 @@ pub enum BatchMode {
     Update(KeepPolicy),
 }
 
-/// The settings of a run.
-pub struct BatchPlan {
-    /// The template for connections to the masters. Only duplicates of it are opened.
-    pub(super) to: Connection,
-    pub(super) show: EventHandler,
-    pub(super) mode: BatchMode,
-    /// The base options for all jobs.
-    pub options: JobOptions,
-    /// The batches to which jobs are submitted.
-    pub batches: Vec<BatchName>,
+/// What the caller has decided about a run. The default does not wait for results.
+#[derive(Default)]
+pub struct PlanSettings {
     /// The number of jobs, if it is known.
     pub total: Option<usize>,
     /// The user's `-j`, where 0 means no limit. It replaces a limit that the batch has at its master.
     pub max_running: Option<u64>,
     /// Whether the master must enforce `max_running`, because the caller does not.
     pub stores_limit: bool,
-    /// The inputs shared by all jobs. If this is set, each job runs in a private directory.
-    pub shared: Option<InputFiles>,
-    /// The digest of the shared inputs.
-    pub content: String,
     /// The original paths of shared inputs that are placed at the top of a job's directory, such as `runs/a.csv` placed
     /// as `a.csv`. A job whose command mentions the original path gets the input there too.
     pub flattened: Vec<PathBuf>,
@@ -83,51 +72,84 @@ pub struct BatchPlan {
     pub survey: Option<TerminalSurvey>,
     /// The terminal's variables, which commands get. Their [options](super::command::CommandOptions) must have them too.
     pub inherited: Option<InheritedEnv>,
-    /// The progress of the interrupted run. It is persisted only after a `resume` method was called.
-    pub record: SubmissionRecord,
+}
+
+/// A run that has not started.
+pub struct BatchPlan {
+    /// The template for connections to the masters. Only duplicates of it are opened.
+    pub(super) to: Connection,
+    pub(super) show: EventHandler,
+    pub(super) mode: BatchMode,
+    pub(crate) settings: PlanSettings,
+    pub(crate) options: JobOptions,
+    /// The batches to which jobs are submitted.
+    pub(crate) batches: Vec<BatchName>,
+    /// The inputs shared by all jobs. If this is set, each job runs in a private directory.
+    pub(crate) shared: Option<InputFiles>,
+    /// The digest of the shared inputs.
+    pub(crate) content: String,
+    pub(crate) record: SubmissionRecord,
     /// Whether the interrupted run had already submitted every job, so that resuming it does not need a reachable
     /// master.
     pub(super) is_submitted: bool,
 }
 
 impl BatchPlan {
-    /// Creates a plan with no shared inputs that does not wait for results.
-    pub fn new(to: Connection, options: JobOptions, mode: BatchMode, show: EventHandler) -> BatchPlan {
+    /// Creates a plan with no shared inputs.
+    pub fn new(
+        to: Connection,
+        options: JobOptions,
+        mode: BatchMode,
+        settings: PlanSettings,
+        show: EventHandler,
+    ) -> BatchPlan {
         BatchPlan {
             to,
             show,
             mode,
+            settings,
             batches: Vec::from_iter(options.batch.clone()),
             options,
-            total: None,
-            max_running: None,
-            stores_limit: false,
             shared: None,
             content: String::new(),
-            flattened: Vec::new(),
-            wait: None,
-            shows_answers: false,
-            again: false,
-            discards_files: false,
-            is_interactive: false,
-            confirm: None,
-            is_private: false,
-            misses_edits: false,
-            default_bash: Default::default(),
-            has_default_dir: false,
-            withholds_input: false,
-            unsent_files: Default::default(),
-            survey: None,
-            inherited: None,
             record: SubmissionRecord::in_memory(),
             is_submitted: false,
         }
     }
 
+    pub fn settings(&self) -> &PlanSettings {
+        &self.settings
+    }
+
+    /// The base options for all jobs.
+    pub fn options(&self) -> &JobOptions {
+        &self.options
+    }
+
+    /// The progress of the interrupted run. It is persisted only after a `resume` method was called.
+    pub fn record(&self) -> &SubmissionRecord {
+        &self.record
+    }
+
+    /// Whether the jobs may have files of their own to save.
+    pub fn has_files(&self) -> bool {
+        self.shared.is_some() || self.options.files.is_some() || self.options.checkpoint.is_some()
+    }
+
     /// Sets the inputs shared by all jobs.
-    pub fn share(&mut self, inputs: InputFiles) {
+    pub(crate) fn share(&mut self, inputs: InputFiles) {
         self.content = inputs.digest();
         self.shared = Some(inputs);
+    }
+
+    /// Returns the run's batch. If the user has named none, it is named after the `command` and the run's id, so that
+    /// resuming the run finds it again. `None` if a damaged record gives no valid name.
+    pub fn name_batch(&mut self, command: &str) -> Option<BatchName> {
+        if self.options.batch.is_none() {
+            self.options.batch = BatchName::new(format!("{command}-{}", self.record.short_id()));
+            self.batches.extend(self.options.batch.clone());
+        }
+        self.options.batch.clone()
     }
 
     /// The batches that the user named, as opposed to those named after this run's id.
@@ -146,7 +168,7 @@ impl BatchPlan {
 
     /// Whether the jobs have `--inherit-env`.
     pub(super) fn inherits_all(&self) -> bool {
-        self.inherited.as_ref().is_some_and(|inherited| inherited.mode == InheritMode::All)
+        self.settings.inherited.as_ref().is_some_and(|inherited| inherited.mode == InheritMode::All)
     }
 
     /// Appends the digest of the inherited variables to `work`, so that different variables make a different run. A run
@@ -154,7 +176,7 @@ impl BatchPlan {
     fn with_variables(&self, work: &[u8]) -> Vec<u8> {
         let has_plain_record =
             || state_directory().is_ok_and(|base| SubmissionRecord::exists(&base, self.to.address(), work));
-        match &self.inherited {
+        match &self.settings.inherited {
             Some(inherited) if self.inherits_all() || !has_plain_record() => {
                 [work, inherited.digest.as_bytes()].concat()
             }
@@ -163,27 +185,36 @@ impl BatchPlan {
     }
 
     /// Whether there is a record of an interrupted run with this `work` description.
-    pub fn has_record(&self, work: &[u8]) -> bool {
+    pub(crate) fn has_record(&self, work: &[u8]) -> bool {
         state_directory()
             .is_ok_and(|base| SubmissionRecord::exists(&base, self.to.address(), &self.with_variables(work)))
     }
 
-    /// Resumes a run whose `work` determines all its jobs, such as the digest of a job file. Set `total` first.
-    pub fn resume_same_jobs(&mut self, work: &[u8]) {
-        self.resume_by_position(work);
-        self.is_submitted = self.total.is_some_and(|total| self.record.count >= total);
+    /// Plans `total` jobs in these `batches` that get these `inputs`, and resumes a run with the same inputs and `work`,
+    /// which determines all its jobs, such as the digest of a job file.
+    pub fn resume_same_jobs(&mut self, work: &[u8], total: usize, batches: Vec<BatchName>, mut inputs: InputFiles) {
+        self.settings.total = Some(total);
+        self.batches = batches;
+        // The records of earlier releases have the files' modification times in their key.
+        let with_times = [work, inputs.root().to_string().as_bytes()].concat();
+        if !inputs.is_empty() {
+            self.share(inputs);
+        }
+        let key = if self.has_record(&with_times) { with_times } else { [work, self.content.as_bytes()].concat() };
+        self.resume_by_position(&key);
+        self.is_submitted = self.record.count >= total;
     }
 
     /// Resumes an interrupted run with this `work`. A job is not submitted again if that run had one at the same
     /// position and with the same key suffix.
-    pub fn resume_by_position(&mut self, work: &[u8]) {
+    pub(crate) fn resume_by_position(&mut self, work: &[u8]) {
         self.resume(work, &mut |_| true);
     }
 
     /// Resumes an interrupted run with this `work` if `accepts` approves its record, and matches its jobs in any order.
     /// With `reruns_failed`, failed jobs are not kept, for example because a kept failure would immediately halt the
     /// run again.
-    pub fn resume_by_input(
+    pub(crate) fn resume_by_input(
         &mut self,
         work: &[u8],
         reruns_failed: bool,
@@ -221,7 +252,10 @@ impl BatchPlan {
         let base = state_directory().map_err(io::Error::other)?;
         let mut record = SubmissionRecord::open(&base, self.to.address(), &self.with_variables(work), accepts)?;
         let is_cancelled = |body| matches!(body, Body::JobAnswer(answer) if answer.job.status == JobStatus::Cancelled);
-        if self.again || record.is_old() && record.was_halted || record.has_conflicts && !self.discards_files {
+        if self.settings.again
+            || record.is_old() && record.was_halted
+            || record.has_conflicts && !self.settings.discards_files
+        {
             record.restart()?;
         } else if let Some(last) = record.last.take().map(JobRef::Id) {
             let reply = ask_about(&mut self.to.duplicate_interactive(), &last, &status_query(last.clone(), None));
@@ -245,7 +279,7 @@ impl BatchPlan {
 
     /// Whether this run, if interrupted, stays resumable for `LONG_RESUME_WINDOW` rather than the usual 20 hours.
     pub fn is_long_lived(&self) -> bool {
-        self.is_private && self.options.batch.is_some() && self.named_batches().next().is_some()
+        self.settings.is_private && self.options.batch.is_some() && self.named_batches().next().is_some()
     }
 
     /// Connects to a reachable master. An interrupted run resumes on its last master.

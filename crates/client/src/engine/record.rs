@@ -274,6 +274,19 @@ impl SubmissionRecord {
         self.age > RESUME_WINDOW
     }
 
+    /// Whether a command with these input values continues this run. `values` are the first of them, at most `limit`.
+    pub fn is_continued_by(&self, values: impl Iterator<Item = String>, limit: usize) -> bool {
+        let mut ahead = values.map(|values| mutirao_wire::batch::digest([values]));
+        if !self.is_old() {
+            return ahead.any(|input| self.inputs.contains(&input));
+        }
+        // A run that was interrupted long ago is resumed only if the inputs match, so that the same command with other
+        // inputs starts afresh. The comparison allows for either run having read only some of its inputs.
+        let ahead = HashSet::from_iter(ahead);
+        let has_no_new = !self.has_all_inputs || ahead.is_subset(&self.inputs);
+        has_no_new && if ahead.len() < limit { self.inputs.is_subset(&ahead) } else { !ahead.is_disjoint(&self.inputs) }
+    }
+
     fn write_marker(&mut self, mark: &str) {
         if let Some((_, file)) = &mut self.file {
             let _: io::Result<()> = writeln!(file, "{mark}").and_then(|()| file.flush());

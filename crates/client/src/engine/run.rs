@@ -16,7 +16,7 @@ use uuid::Uuid;
 use super::changes::InputChanges;
 use super::terminal::{Selection, first_program};
 use super::variables::RunVariables;
-use super::{BatchMode, BatchPlan, DefaultBash, EngineEvent, Error};
+use super::{BatchMode, BatchPlan, DefaultBash, EngineEvent, Error, PlanSettings};
 use crate::Client;
 use crate::ask::AskError;
 use crate::batches::{BatchSummary, BatchUpdate, JobIdentity, OpenBatches, UpdateReport, discard_displaced};
@@ -67,12 +67,12 @@ impl JobDraft {
         let [own, typed] = [&self.options, &plan.options]
             .map(|options| options.after.as_ref().map_or(&[][..], |after| &after.take[..]));
         let has_placeholders = !typed.is_empty() && !own.is_empty() && own != typed;
-        if !(plan.again || has_placeholders) || !is_shell(&self.submit.service, &self.submit.method) {
+        if !(plan.settings.again || has_placeholders) || !is_shell(&self.submit.service, &self.submit.method) {
             return;
         }
         let mut spec = CommandSpec::parse(&self.submit.params);
         let Some(setup) = &mut spec.setup else { return };
-        setup.afresh = Some(plan.again);
+        setup.afresh = Some(plan.settings.again);
         if has_placeholders {
             setup.take = Some(own.iter().filter(|pattern| typed.contains(pattern)).cloned().collect());
         }
@@ -107,6 +107,8 @@ pub struct BatchRun {
     pub(super) master: Connection,
     pub(super) update: Option<BatchUpdate>,
     pub(super) sharing: Option<(SharedInputs, FileSetHold)>,
+    /// Whether the shared inputs may have changed since their upload.
+    pub(super) has_changed_inputs: bool,
     /// The platforms of the master's workers, once a job with compiled inputs has needed them.
     platforms: Option<WorkerPlatforms>,
     has_noted_platform: bool,
@@ -124,7 +126,7 @@ pub struct BatchRun {
 impl BatchPlan {
     /// Chooses the master, sends the shared inputs there, and marks the batches as open. No job is changed yet.
     pub fn start(mut self) -> Result<BatchRun, Error> {
-        self.stores_limit &= self.max_running > Some(0);
+        self.settings.stores_limit &= self.settings.max_running > Some(0);
         let mut run = BatchRun::find_batch(self.choose_master()?, self)?;
         // A refusal must come before the upload.
         run.keep_private(&mut run.plan.options.clone(), None)?;
@@ -141,7 +143,7 @@ impl BatchPlan {
         mut self,
         drafts: impl IntoIterator<Item = Result<JobDraft, E>>,
     ) -> Result<UpdateReport, E> {
-        self.wait = None;
+        self.settings.wait = None;
         let mut run = BatchRun::find_batch(self.to.duplicate_interactive(), self)?;
         run.fetch_earlier_jobs()?;
         for draft in drafts {
@@ -181,7 +183,7 @@ impl BatchRun {
     /// Looks up the batch and creates the run. An update switches to the master that already has the batch, unless the
     /// new jobs must go to the master that has their dependencies.
     pub(super) fn find_batch(mut master: Connection, plan: BatchPlan) -> Result<BatchRun, Error> {
-        if plan.misses_edits {
+        if plan.settings.misses_edits {
             (plan.show)(EngineEvent::NoInputsToCompare);
         }
         let update = match (plan.mode, &plan.options.batch) {
@@ -212,6 +214,7 @@ impl BatchRun {
             master,
             update,
             sharing: None,
+            has_changed_inputs: false,
             variables: RunVariables::default(),
             platforms: None,
             has_noted_platform: false,
@@ -224,7 +227,7 @@ impl BatchRun {
     /// Asks before an update of a batch in which other users have jobs. Fails if the user declines.
     pub(super) fn confirm_update(&self) -> Result<(), Error> {
         let (Some(confirm), Some(update), Some(batch), true) =
-            (self.plan.confirm, &self.update, &self.plan.options.batch, self.plan.is_update())
+            (self.plan.settings.confirm, &self.update, &self.plan.options.batch, self.plan.is_update())
         else {
             return Ok(());
         };
@@ -249,7 +252,7 @@ impl BatchRun {
             if summary.holders().next().is_some() {
                 (self.plan.show)(EngineEvent::AddsToBatch(batch));
             }
-            if self.plan.max_running.is_none() {
+            if self.plan.settings.max_running.is_none() {
                 self.note_throttle(batch, summary.throttle());
             }
         }
@@ -265,7 +268,7 @@ impl BatchRun {
     }
 
     pub(super) fn mark_open(&mut self) -> Result<(), Error> {
-        let BatchPlan { batches, record, mode, total, show, .. } = &self.plan;
+        let BatchPlan { batches, record, mode, settings: PlanSettings { total, .. }, show, .. } = &self.plan;
         let mut values = Client::from_connection(self.master.duplicate());
         // A stored mark may have no run id in its key. When resuming such a run, reuse that key, so that closing the
         // batch removes the mark.
@@ -294,7 +297,8 @@ impl BatchRun {
     /// Stores the run's `-j` before any job can start, and tells the user of a pause or limit that the batches keep from
     /// earlier.
     fn apply_limit(&self) -> Result<(), Error> {
-        let BatchPlan { batches, max_running, stores_limit, is_submitted, .. } = &self.plan;
+        let BatchPlan { batches, settings: PlanSettings { max_running, stores_limit, .. }, is_submitted, .. } =
+            &self.plan;
         if max_running.is_none() && !self.plan.is_update() && !self.plan.is_resumed() {
             // `warn_of_earlier_jobs` has told the user.
             return Ok(());
@@ -329,7 +333,7 @@ impl BatchRun {
     pub(super) fn fetch_earlier_jobs(&mut self) -> Result<(), Error> {
         if let (Some(update), BatchMode::Continue(keep) | BatchMode::Update(keep)) = (&mut self.update, self.plan.mode)
             && update.compare(keep)?
-            && let (Some(after), Some(limit)) = (&self.plan.options.after, self.plan.wait)
+            && let (Some(after), Some(limit)) = (&self.plan.options.after, self.plan.settings.wait)
         {
             (self.plan.show)(EngineEvent::AwaitsDependencies);
             update.await_dependencies(after, limit.and_then(|limit| Instant::now().checked_add(limit)));
@@ -337,7 +341,7 @@ impl BatchRun {
         }
         if let Some(update) = &mut self.update {
             update.warnings.other_project = self.changes.other_project();
-            if self.plan.is_interactive {
+            if self.plan.settings.is_interactive {
                 update.warnings.list_running(&update.summary)?;
             }
         }
@@ -400,13 +404,18 @@ impl BatchRun {
         spec: &CommandSpec,
         variables: Option<String>,
     ) -> Result<(), Error> {
-        let (Some(survey), true) = (&mut self.plan.survey, is_shell(&submit.service, &submit.method)) else {
+        let (Some(survey), true) = (&mut self.plan.settings.survey, is_shell(&submit.service, &submit.method)) else {
             return Ok(());
         };
         let has_variables = variables.is_some();
-        let terminal =
-            TerminalSnapshot { variables, withholds_input: self.plan.withholds_input, ..survey.describe(spec) };
-        for line in survey.sbatch_warning(spec, self.plan.total == Some(1)).iter().flat_map(|text| text.lines()) {
+        let terminal = TerminalSnapshot {
+            variables,
+            withholds_input: self.plan.settings.withholds_input,
+            ..survey.describe(spec)
+        };
+        for line in
+            survey.sbatch_warning(spec, self.plan.settings.total == Some(1)).iter().flat_map(|text| text.lines())
+        {
             (self.plan.show)(EngineEvent::Explanation(&printable(&line.replace(char::is_control, " "))));
         }
         let essential = TerminalSnapshot {
@@ -445,7 +454,7 @@ impl BatchRun {
         }
         let shared = self.sharing.as_ref().map(|(sharing, _)| &sharing.shared).or(self.plan.shared.as_ref());
         let is_update = self.plan.is_update();
-        let unsent = self.plan.unsent_files.find(draft, spec, shared, is_update);
+        let unsent = self.plan.settings.unsent_files.find(draft, spec, shared, is_update);
         if !unsent.is_empty() {
             (self.plan.show)(EngineEvent::UnsentFiles(&unsent));
         }
@@ -468,13 +477,18 @@ impl BatchRun {
             && !update.comparison.has_work(own)
         {
             let may_lack_variables = !is_update
-                || self.plan.inherited.as_ref().is_some_and(|it| self.changes.keeps_jobs_without_variables(it));
+                || self
+                    .plan
+                    .settings
+                    .inherited
+                    .as_ref()
+                    .is_some_and(|it| self.changes.keeps_jobs_without_variables(it));
             let is_stored = |identity: &JobIdentity| {
                 update.comparison.has_work(*identity)
                     || options.checkpoint.is_some() && update.comparison.has_unfinished_work(*identity)
             };
             let find = |params: &Json| {
-                let without_dir = self.plan.has_default_dir.then(|| without_default_dir(params));
+                let without_dir = self.plan.settings.has_default_dir.then(|| without_default_dir(params));
                 [params.clone()].into_iter().chain(without_dir).find_map(|params| {
                     let earlier = Submit { params, ..submit.clone() };
                     let earlier_spec = CommandSpec::parse(&earlier.params);
@@ -483,7 +497,7 @@ impl BatchRun {
                     versions.into_iter().chain(may_lack_variables.then_some(plain)).find(is_stored)
                 })
             };
-            let bash = self.plan.default_bash;
+            let bash = self.plan.settings.default_bash;
             as_stored = find(&submit.params);
             if as_stored.is_none()
                 && bash != DefaultBash::default()
@@ -524,7 +538,7 @@ impl BatchRun {
         } else if let Err(error) = self.marks.close() {
             (self.plan.show)(EngineEvent::CloseFailed(error));
         }
-        if self.plan.again {
+        if self.plan.settings.again {
             match self.named_batches.iter().try_for_each(|batch| discard_displaced(&self.master, batch)) {
                 // Ignore a refusal, because a user who may add jobs to a batch may lack permission to edit it.
                 Err(AskError::Refused(..)) if !self.plan.is_update() => {}

@@ -12,14 +12,14 @@ use crate::waiting::{JobWaiter, record_of};
 impl BatchPlan {
     /// Uploads the job's inputs and prepares its batch. Returns the master to [`send`] it to. `has_own_key` means that
     /// the user chose the key, so a master may already have the job.
-    pub fn prepare_one(mut self, draft: &mut JobDraft, has_own_key: bool) -> Result<Connection, Error> {
+    pub(crate) fn prepare_one(mut self, draft: &mut JobDraft, has_own_key: bool) -> Result<Connection, Error> {
         let mut master = self.to.duplicate_interactive().with_greeting();
         if has_own_key
             && let Some(unavailable) = draft.submit.key.as_ref().and_then(|key| switch_to_key_holder(&mut master, key))
         {
             (self.show)(EngineEvent::KeyUnchecked(unavailable));
         }
-        self.total = Some(1);
+        self.settings.total = Some(1);
         let mut run = BatchRun::find_batch(master, self)?;
         run.keep_private(&mut draft.options, draft.files.as_ref())?;
         run.confirm_update()?;

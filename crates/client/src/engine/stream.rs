@@ -22,6 +22,7 @@ use super::submitter::{EncodedJob, JobSubmitter, SubmitProgress, SubmitVerdict};
 use super::{BatchMode, BatchRun, EngineEvent, Error, JobDraft, new_key};
 use crate::batches::BatchSummary;
 use crate::connection::Connection;
+use crate::files::inputs::InputFiles;
 
 /// The remaining jobs are abandoned if no master makes progress on them for this long.
 pub const SUBMIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,6 +44,11 @@ pub trait JobSource {
 
     /// Returns the next job without blocking. An error ends the run.
     fn next(&mut self) -> io::Result<NextJob<Self::JobInfo>>;
+
+    /// Lets the source change the shared inputs for the latest job and those after it. Returns whether it has.
+    fn update_shared(&mut self, _shared: &mut InputFiles) -> io::Result<bool> {
+        Ok(false)
+    }
 
     /// Reports that the latest job cannot be sent, so the batch stays incomplete.
     fn on_rejected(&mut self, error: Error);
@@ -114,7 +120,8 @@ impl BatchRun {
             source.await_results(&mut submitter.record);
             let collected = collecting.join().expect("collecting does not panic");
             let has_dependencies = self.plan.options.after.is_some() || self.plan.batches.len() > 1;
-            let is_mixed = self.plan.wait.is_some() && has_dependencies && self.report_if_mixed(&submitter.record.run);
+            let is_mixed =
+                self.plan.settings.wait.is_some() && has_dependencies && self.report_if_mixed(&submitter.record.run);
             Ok((SubmitSummary { outcome: sent.and(closed), elapsed, is_mixed, submitter }, collected))
         })
     }
@@ -144,7 +151,7 @@ impl BatchRun {
 
     fn submitter<T>(&mut self) -> JobSubmitter<T> {
         let mut exchange = PipelinedRequests::new(0, &self.master, self.plan.show);
-        exchange.shows_answers = self.plan.shows_answers;
+        exchange.shows_answers = self.plan.settings.shows_answers;
         let mut submitter = JobSubmitter::new(
             exchange,
             mem::replace(&mut self.plan.record, SubmissionRecord::in_memory()),
@@ -181,7 +188,7 @@ impl BatchRun {
             let verdicts = submitter.poll()?;
             progress(submitter.progress());
             source.on_verdicts(&verdicts, &submitter.exchange.client);
-            if self.plan.wait.is_some() && !verdicts.is_empty() {
+            if self.plan.settings.wait.is_some() && !verdicts.is_empty() {
                 accepted.extend(verdicts.into_iter().filter_map(|(info, verdict)| match verdict {
                     SubmitVerdict::Accepted(id) => Some((id, info)),
                     SubmitVerdict::Refused(_) | SubmitVerdict::InDoubt(_) => None,
@@ -201,15 +208,26 @@ impl BatchRun {
         while submitter.has_capacity() && !self.sharing.as_ref().is_some_and(|(sharing, _)| sharing.needs_flush()) {
             let next = source.next()?;
             if matches!(next, NextJob::End) {
-                self.plan.total.get_or_insert(submitter.added);
+                self.plan.settings.total.get_or_insert(submitter.added);
                 submitter.record.mark_end_of_inputs();
             }
             let NextJob::Job(mut draft, mark, info) = next else { break };
             submitter.record.add_input(draft.input.as_deref().unwrap_or_default());
+            if let Some((sharing, _)) = &mut self.sharing
+                && source.update_shared(&mut sharing.shared)?
+            {
+                self.has_changed_inputs = true;
+                self.inheritance = None;
+            }
             if let Some(kept) = self.admit(&mut draft)? {
                 source.on_kept(&kept);
                 submitter.keep(kept, info);
                 continue;
+            }
+            if let (true, Some((sharing, hold))) = (mem::take(&mut self.has_changed_inputs), &mut self.sharing)
+                && let Some(new) = sharing.refresh(&submitter.record.run, &mut self.plan.options)?
+            {
+                *hold = new;
             }
             match self.add_files(&mut draft).and_then(|()| Ok(EncodedJob::new(keys, mark, *draft, info)?)) {
                 Ok(job) => submitter.add(job)?,
@@ -231,7 +249,7 @@ impl BatchRun {
         options.files.clone_from(&self.plan.options.files);
         let added = match files.take() {
             Some(own) => sharing.add(own, options),
-            None => sharing.add_paths(InputPlacement::copies(&self.plan.flattened, &submit.params).0, options),
+            None => sharing.add_paths(InputPlacement::copies(&self.plan.settings.flattened, &submit.params).0, options),
         };
         added.map_err(Error::OwnInputs)
     }
@@ -245,9 +263,9 @@ impl BatchRun {
     ) -> Result<(), Error> {
         let jobs = &submitter.exchange.jobs;
         let accepted = submitter.already_submitted + jobs.accepted;
-        let is_complete = is_sent && self.plan.total == Some(accepted);
+        let is_complete = is_sent && self.plan.settings.total == Some(accepted);
         // If no job was accepted, leave the batch as it was instead of marking it incomplete.
-        let has_no_job = if is_first_run { accepted == 0 } else { self.plan.total == Some(jobs.refused) };
+        let has_no_job = if is_first_run { accepted == 0 } else { self.plan.settings.total == Some(jobs.refused) };
         let is_noop = self.plan.mode == BatchMode::Add && has_no_job && jobs.in_doubt().is_empty();
         let closed = if is_complete || is_noop { self.close(0).map(drop) } else { Ok(()) };
         self.marks.stop();

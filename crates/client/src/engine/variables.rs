@@ -49,7 +49,7 @@ impl RunVariables {
 impl BatchRun {
     /// Decides which variables a job gets, if any, and keeps it in the lab if they include a credential.
     pub(super) fn select_variables(&mut self, draft: &mut JobDraft, spec: &CommandSpec) -> Option<Selection> {
-        let inherited = self.plan.inherited.as_ref()?;
+        let inherited = self.plan.settings.inherited.as_ref()?;
         if self.plan.inherits_all() {
             return Some(inherited.select(BTreeSet::new()));
         }
@@ -94,7 +94,7 @@ impl BatchRun {
             self.variables.is_third_party = Some(self.master.is_third_party().map_err(AskError::from)?);
         }
         let inherits_all = self.plan.inherits_all();
-        let Some(inherited) = &self.plan.inherited else { return Ok(None) };
+        let Some(inherited) = &self.plan.settings.inherited else { return Ok(None) };
         if self.variables.is_third_party == Some(true) && !inherits_all {
             return Ok(None);
         }

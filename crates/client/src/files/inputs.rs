@@ -166,6 +166,29 @@ impl InputFiles {
         self.scan.tree.insert(name(file), TreeNode::File(mutirao_files::FileEntry::plain(Object::of(&[]))))
     }
 
+    /// Makes one entry what it now is in the current directory. The entries of a directory stay as they are.
+    pub(super) fn read_again(&mut self, name: &TreePath) -> io::Result<()> {
+        (self.root, self.compiled, self.private) = Default::default();
+        // A file outside the named paths is checked for privacy like one in a named directory.
+        self.named.entry(TreePath::default()).or_insert_with(|| ".".into());
+        let path = &name.to_path()?;
+        let tree = &mut self.scan.tree;
+        // A link that leads outside the directory is sent as its target.
+        let is_sent_as_link = |text: &Vec<u8>| TreeNode::target(name, text).is_some();
+        let link = fs::read_link(path).ok().map(|text| text.into_os_string().into_encoded_bytes());
+        let link = link.filter(is_sent_as_link);
+        if link.is_none() && path.is_dir() && tree.get(name).is_some_and(TreeNode::is_directory) {
+            return Ok(());
+        }
+        tree.remove(name);
+        match link {
+            Some(text) => tree.insert(name.clone(), TreeNode::Link(text)),
+            None if path.is_dir() => tree.insert(name.clone(), TreeNode::DIRECTORY),
+            None if path.is_file() => self.scan.add(name.clone(), Path::new(""), path, &Exclusions::default()),
+            None => Ok(()),
+        }
+    }
+
     pub(crate) fn tree(&self) -> &mutirao_files::Tree {
         &self.scan.tree
     }

@@ -24,14 +24,14 @@ pub mod apps;
 pub mod bundle;
 pub(crate) mod compiled;
 pub mod datasets;
-pub mod edits;
+pub(crate) mod edits;
 mod guests;
 pub mod hold;
 pub mod incidental;
 pub mod inputs;
 pub(crate) mod journal;
 pub mod live;
-pub mod merge;
+pub(crate) mod merge;
 mod modes;
 pub mod naming;
 pub mod outputs;
@@ -95,6 +95,18 @@ pub struct SaveReport {
     pub errors: Vec<String>,
 }
 
+impl FromIterator<SaveReport> for SaveReport {
+    fn from_iter<I: IntoIterator<Item = SaveReport>>(reports: I) -> SaveReport {
+        let mut all = SaveReport::default();
+        for SaveReport { notes, warnings, errors } in reports {
+            all.notes.extend(notes);
+            all.warnings.extend(warnings);
+            all.errors.extend(errors);
+        }
+        all
+    }
+}
+
 /// Formats the first few paths, quoted and relative to the current directory, followed by a count of the rest.
 pub fn format_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> String {
     format_many_paths(paths, MAX_NAMED)
@@ -128,7 +140,7 @@ pub(crate) fn note(text: &str) {
     TRANSFER_OBSERVER.get().map_or_else(|| log::warn!("{text}"), |observer| (observer.note)(text));
 }
 
-fn warn(text: &str) {
+pub(crate) fn warn(text: &str) {
     if RELAYED_NOTES.get().is_some() {
         return note(text);
     }

@@ -16,7 +16,9 @@ use std::thread;
 use std::time::Duration;
 
 use mutirao_auth::nonce;
+use mutirao_files::local::ObjectOrigin;
 use mutirao_files::{MAX_ENTRIES, Object, TreeNode, TreePath, listing, refused};
+use mutirao_os::FileStamp;
 use mutirao_wire::files::{JOB_SET_SUFFIX_LEN, STDIN_FILE};
 use mutirao_wire::{JobOptions, ServiceName};
 
@@ -74,12 +76,32 @@ impl SharedInputs {
         options: &mut JobOptions,
     ) -> io::Result<(SharedInputs, FileSetHold)> {
         shared.note_skipped_credentials();
-        let set = hex_digest(&format!("{run} {}", shared.root()), SHARED_SET_NAME_LEN);
+        let set = shared_set_name(run, &mut shared);
         let mut uploader = InputUploader::new(master)?;
         uploader.upload(vec![NewSet::new(&set, None, &mut shared)], Some(&set), None)?;
         options.files = ServiceName::new(&set);
         let hold = FileSetHold::renew(master, &set)?;
-        Ok((SharedInputs { uploader, set, shared, unsent: Vec::new(), with_paths: HashMap::new() }, hold))
+        let (unsent, with_paths) = Default::default();
+        Ok((SharedInputs { uploader, set, shared, unsent, with_paths }, hold))
+    }
+
+    /// Uploads the shared inputs again if they have changed, and then returns the hold that replaces the earlier one. No
+    /// own inputs may wait for a flush.
+    pub(crate) fn refresh(&mut self, run: &str, options: &mut JobOptions) -> io::Result<Option<FileSetHold>> {
+        let set = shared_set_name(run, &mut self.shared);
+        if set == self.set {
+            return Ok(None);
+        }
+        // The master already has the contents of the files that have changed since they were read.
+        self.shared.scan.local.files.retain(|_, origin| match origin {
+            ObjectOrigin::Path(path, stamp) => FileStamp::current(path).is_ok_and(|now| now == *stamp),
+            ObjectOrigin::TempFile(_) => true,
+        });
+        self.uploader.upload(vec![NewSet::new(&set, None, &mut self.shared)], Some(&set), None)?;
+        options.files = ServiceName::new(&set);
+        self.set = set;
+        self.with_paths.clear();
+        FileSetHold::renew(&self.uploader.master, &self.set).map(Some)
     }
 
     /// Sets one job's files to the shared inputs plus its `own`. Call [`SharedInputs::flush`] before the job is sent.
@@ -165,4 +187,8 @@ impl SharedInputs {
         let sets = Vec::from_iter(unsent.iter_mut().map(|(set, own)| NewSet::new(set, base, own)));
         if sets.is_empty() { Ok(()) } else { self.uploader.upload(sets, None, Some(&self.shared)) }
     }
+}
+
+fn shared_set_name(run: &str, shared: &mut InputFiles) -> String {
+    hex_digest(&format!("{run} {}", shared.root()), SHARED_SET_NAME_LEN)
 }

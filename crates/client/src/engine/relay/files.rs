@@ -152,12 +152,12 @@ impl RelayUploads {
         if let Some(snapshot) = &upload.snapshot {
             let mut project = locked(&shared.project);
             let project = project.as_mut().ok_or_else(no_project)?;
-            let (inputs, merge, mut answer) = project.snapshot(snapshot)?;
+            let (inputs, taken, mut answer) = project.snapshot(snapshot)?;
             keep_private(&inputs, &mut answer)?;
             inputs.platform(master).into_iter().for_each(|platform| answer["PLATFORM"] = platform.into());
             let set = self.store(inputs, None, &upload.run, master)?;
-            project.merges.insert(set.clone(), merge);
-            project.merges.retain(|set, _| !snapshot.unused.contains(set));
+            project.snapshots.insert(set.clone(), taken);
+            project.snapshots.retain(|set, _| !snapshot.unused.contains(set));
             self.release(&snapshot.unused);
             self.done.push((set.clone(), upload.clone()));
             return Ok((set, answer));

@@ -10,7 +10,6 @@ use std::{env, io, iter};
 use mutirao_files::TreePath;
 use mutirao_files::attached::WHOLE_DIRECTORY;
 use mutirao_files::scan::literal_pattern;
-use mutirao_wire::batch::digest;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::{BatchName, JobId};
 use serde::Deserialize;
@@ -18,13 +17,11 @@ use serde_json::{Value, json};
 
 use crate::files::datasets::JobDatasets;
 use crate::files::inputs::{Exclusions, InputFiles, InputNaming};
-use crate::files::merge::{JobToMerge, OutputMerge};
 use crate::files::note;
 use crate::files::outputs::JobOutputs;
-use crate::files::saved::SavedOutputs;
 use crate::project::Project;
 use crate::project_run::OwnPathCheck;
-use crate::user_files::UserFiles;
+use crate::transaction::{Snapshot, Transaction};
 
 /// The directory of a job with a project that has the files of the program, such as its large arguments.
 const KIT: &str = ".mutirao-kit";
@@ -66,10 +63,10 @@ pub(super) struct RelayedProject {
     datasets: Vec<PathBuf>,
     /// The patterns of what is neither sent nor merged.
     discards: Vec<String>,
-    batch: String,
-    saved: SavedOutputs,
-    /// For the set of each snapshot, the merge of its jobs.
-    pub(super) merges: HashMap<String, OutputMerge>,
+    is_update: bool,
+    transaction: Transaction,
+    /// The snapshots that jobs may still be merged against, by their sets.
+    pub(super) snapshots: HashMap<String, Snapshot>,
 }
 
 impl RelayedProject {
@@ -87,29 +84,25 @@ impl RelayedProject {
         let locate = |path: &PathBuf| if path.is_absolute() { path.clone() } else { project.at_root(path) };
         let datasets = request.dataset.iter().map(locate).collect();
         let own = request.excluded.iter().filter_map(|path| project.name_of(path)).chain([kit_dir()]);
-        let discards = own.map(|name| literal_pattern(&name)).collect();
+        let discards = Vec::from_iter(own.map(|name| literal_pattern(&name)));
         env::set_current_dir(&project.root)?;
-        let mut saved = SavedOutputs::new(batch, [PathBuf::from(".")], request.update);
-        saved.files = UserFiles::for_new_run(batch);
-        saved.files.set_project();
-        saved.sends_current_outputs = true;
-        let batch = batch.map(ToString::to_string).unwrap_or_default();
-        saved.merging_command = Some(digest([&batch]));
-        Ok(RelayedProject { project, inputs, datasets, discards, batch, saved, merges: HashMap::new() })
+        let is_update = request.update;
+        let transaction = Transaction::of_calls(&project, batch, discards.clone(), is_update);
+        Ok(RelayedProject { project, inputs, datasets, discards, is_update, transaction, snapshots: HashMap::new() })
     }
 
-    /// Scans the project. Returns its files, the merge for the jobs that get them, and the fields of the answer.
-    pub(super) fn snapshot(&self, request: &SnapshotRequest) -> io::Result<(InputFiles, OutputMerge, Value)> {
+    /// Scans the project. Returns its files, their snapshot, and the fields of the answer.
+    pub(super) fn snapshot(&self, request: &SnapshotRequest) -> io::Result<(InputFiles, Snapshot, Value)> {
         let mut exclusions = Exclusions::new(&self.discards, None)?;
         exclusions.project = Some(self.project.root.clone());
         self.datasets.iter().filter(|path| path.is_absolute()).for_each(|path| exclusions.leave_out(path));
         let datasets = JobDatasets::default().with(&self.datasets)?;
         let mut inputs = InputFiles::with_datasets(&self.inputs, &self.datasets, InputNaming::AsTyped, &exclusions)?;
         let names = Vec::from_iter(inputs.tree().iter().map(|(name, _)| listed(&name.to_bytes())));
-        inputs.exclude_saved_outputs(&self.saved);
+        let snapshot = self.transaction.snapshot(&mut inputs);
         let is_offered = request.has_own_path;
         let mut own_path = OwnPathCheck::new(&self.project, &inputs, move || is_offered);
-        if self.merges.is_empty() {
+        if self.snapshots.is_empty() {
             let environments = self.project.environments_note(&inputs, request.has_software);
             [self.project.upload_note(&inputs), environments, own_path.warning()]
                 .iter()
@@ -121,26 +114,22 @@ impl RelayedProject {
         spec.project = Some(self.project.spec(request.environment.as_deref(), needs_own_path));
         spec.outputs = vec![WHOLE_DIRECTORY.to_owned()];
         datasets.add_to_spec(&mut spec);
-        let mut about = describe(&inputs, &datasets, &spec, self.saved.is_update);
+        let mut about = describe(&inputs, &datasets, &spec, self.is_update);
         about["NAMES"] = names.into();
-        let merge = OutputMerge::of_calls(&inputs, &self.discards);
-        Ok((inputs, merge, about))
+        Ok((inputs, snapshot, about))
     }
 
     /// Merges a job that got the snapshot `set`. The answer has `NOTES`, and a `DETAIL` if nothing was merged.
     pub(super) fn merge(&self, set: &str, id: &JobId, is_ok: bool, outputs: &JobOutputs) -> io::Result<Value> {
-        let merge = self.merges.get(set).ok_or_else(|| io::Error::other("`SET` names no snapshot of the project"))?;
-        let saved = &self.saved.for_job(id);
-        let outcome = merge.apply(&JobToMerge { id, is_ok, line: "", outputs }, saved);
-        let report = merge.take_report(&self.batch);
-        outcome?;
-        let notes = Vec::from_iter(report.warnings.into_iter().chain(report.notes).chain(saved.take_guest_warning()));
+        let unknown = || io::Error::other("`SET` names no snapshot of the project");
+        let report = self.transaction.apply_call(self.snapshots.get(set).ok_or_else(unknown)?, id, is_ok, outputs)?;
+        let notes = [report.warnings, report.notes].concat();
         Ok(json!({"NOTES": notes, "DETAIL": report.errors.join(". ")}))
     }
 
     /// Call this after the last merge.
     pub(super) fn close(self) {
-        self.saved.report();
+        self.transaction.close();
     }
 }
 

@@ -79,11 +79,11 @@ struct Judgement {
 }
 
 /// Tracks the in-place edits of one command in the current directory. The submitting and collecting threads share it.
-pub struct EditTracker(Mutex<EditTrackerState>);
+pub(crate) struct EditTracker(Mutex<EditTrackerState>);
 
 /// Describes a job that is about to be submitted, so that [`EditTracker::already_applied_by`] can decide whether to
 /// skip it.
-pub struct EditCandidate<'a> {
+pub(crate) struct EditCandidate<'a> {
     pub number: u64,
     pub values: &'a str,
     /// The same values, read as paths.
@@ -100,7 +100,7 @@ pub struct EditCandidate<'a> {
 }
 
 /// A job of a repeated command, as [`EditTracker::foresee`] has seen it.
-pub struct ForeseenJob(EditJob, bool);
+pub(crate) struct ForeseenJob(EditJob, bool);
 
 impl EditTracker {
     /// Loads the edits made by earlier runs of a command. `command` is a digest of what the jobs run, and `updated` is
@@ -108,7 +108,12 @@ impl EditTracker {
     ///
     /// If the client was killed while saving a job's files, those changes are rolled back. That is skipped if `saved`
     /// is `None`, as in a dry run.
-    pub fn open(command: u64, updated: Option<String>, again: bool, saved: Option<&SavedOutputs>) -> EditTracker {
+    pub(crate) fn open(
+        command: u64,
+        updated: Option<String>,
+        again: bool,
+        saved: Option<&SavedOutputs>,
+    ) -> EditTracker {
         let mut log = EditLog::of(command);
         saved.into_iter().for_each(|saved| log.roll_back(saved));
         match saved {
@@ -134,7 +139,7 @@ impl EditTracker {
     /// `batch`: jobs with unsaved files, or a warning that it may not have lived to print.
     ///
     /// Rolls back the jobs that a killed client was saving. `saved` is `None` if no files will be saved.
-    pub fn unfinished(batch: &BatchName, saved: Option<&SavedOutputs>) -> Vec<EditTracker> {
+    pub(crate) fn unfinished(batch: &BatchName, saved: Option<&SavedOutputs>) -> Vec<EditTracker> {
         let states = EditLog::all().map(|log| {
             let mut state = EditTrackerState { log, is_run_stored: true, ..EditTrackerState::default() };
             if let Some(saved) = saved {
@@ -150,18 +155,23 @@ impl EditTracker {
     }
 
     /// Whether an earlier run has edited or merged files, and has not finished.
-    pub fn is_unfinished(&self) -> bool {
+    pub(crate) fn is_unfinished(&self) -> bool {
         let EditTrackerState { log, history, .. } = &*locked(&self.0);
         log.jobs.values().any(|job| !job.edits().is_empty() && history.unfinished_runs.contains(&job.run))
     }
 
     /// The number of jobs that earlier runs have recorded.
-    pub fn earlier_jobs(&self) -> usize {
+    pub(crate) fn earlier_jobs(&self) -> usize {
         locked(&self.0).log.jobs.len()
     }
 
     /// Records the inputs and variables shared by all jobs.
-    pub fn set_shared_inputs(&self, inputs: &InputFiles, inherited: Option<&InheritedEnv>, saved: &SavedOutputs) {
+    pub(crate) fn set_shared_inputs(
+        &self,
+        inputs: &InputFiles,
+        inherited: Option<&InheritedEnv>,
+        saved: &SavedOutputs,
+    ) {
         let EditTrackerState { log, history, run, .. } = &mut *locked(&self.0);
         run.inputs = history.snapshot(inputs, saved);
         run.inputs.extend(inherited.map(|inherited| history.variables(inherited)).unwrap_or_default());
@@ -169,7 +179,7 @@ impl EditTracker {
     }
 
     /// Describes the next job for [`EditTracker::prepare`].
-    pub fn foresee(&self, candidate: &EditCandidate<'_>, saved: &SavedOutputs) -> ForeseenJob {
+    pub(crate) fn foresee(&self, candidate: &EditCandidate<'_>, saved: &SavedOutputs) -> ForeseenJob {
         let state = &mut *locked(&self.0);
         let job = state.describe(candidate, saved);
         state.history.add_named(&job);
@@ -179,7 +189,7 @@ impl EditTracker {
     /// Decides about the finished jobs that these would replace, before anything is sent. Those that must run again on
     /// the old versions of their files have their changes taken back. Returns whether any file was changed, so that the
     /// inputs must be read again. `discarded` matches the outputs that are not merged. After a refusal, nothing was changed, unless it says that a file cannot be restored.
-    pub fn prepare(
+    pub(crate) fn prepare(
         &self,
         jobs: Vec<ForeseenJob>,
         discarded: &PathPatterns,
@@ -221,12 +231,12 @@ impl EditTracker {
     }
 
     /// The id of the unfinished run whose inputs [`EditTracker::prepare`] has found again.
-    pub fn replaced_run(&self) -> Option<String> {
+    pub(crate) fn replaced_run(&self) -> Option<String> {
         locked(&self.0).replaced_run.clone()
     }
 
     /// Starts or resumes the run with this id.
-    pub fn start(&self, run: &str, batch: Option<&BatchName>) {
+    pub(crate) fn start(&self, run: &str, batch: Option<&BatchName>) {
         let own = &mut locked(&self.0).run;
         run.clone_into(&mut own.id);
         own.batch = batch.map(ToString::to_string);
@@ -234,7 +244,7 @@ impl EditTracker {
 
     /// The earlier job that is kept for this input, if there is one. Call it once for each input. Fails if the job can
     /// neither be kept nor run, which [`EditTracker::prepare`] tells in advance for the inputs that it was given.
-    pub fn already_applied_by(
+    pub(crate) fn already_applied_by(
         &self,
         candidate: &EditCandidate<'_>,
         saved: &SavedOutputs,
@@ -278,7 +288,7 @@ impl EditTracker {
 
     /// Records the job id for the input with this number. `is_detached` means that a later command will save its files.
     /// The unsaved outputs of an earlier job for that input are withdrawn, because they may be outdated.
-    pub fn on_accepted(&self, number: u64, id: &JobId, is_detached: bool, saved: &SavedOutputs) {
+    pub(crate) fn on_accepted(&self, number: u64, id: &JobId, is_detached: bool, saved: &SavedOutputs) {
         let state = &mut *locked(&self.0);
         let Some(job) = state.unsent.remove(&number).map(|job| EditJob { id: id.to_string(), ..job }) else { return };
         let replaced = state.log.jobs.get(&job.input).filter(|it| it.id != job.id && it.saved_at().is_none());
@@ -292,14 +302,14 @@ impl EditTracker {
 
     /// Whether this job from an earlier run is reused instead of being run again. If so, its files must not be saved a
     /// second time.
-    pub fn is_skipped(&self, job: &JobId) -> bool {
+    pub(crate) fn is_skipped(&self, job: &JobId) -> bool {
         locked(&self.0).outcome.kept.contains(job.as_str())
     }
 
     /// Calls `save` to save a finished job's files through `saved`, which must be [that job's](SavedOutputs::for_job),
     /// and records the edits if one of the trackers in `all` is waiting for the job. `save` returns `None` if the job
     /// failed or was not merged, and otherwise the paths that the merge edited in place.
-    pub fn record<'a>(
+    pub(crate) fn record<'a>(
         all: impl IntoIterator<Item = &'a EditTracker>,
         (id, line): (&JobId, &str),
         saved: &SavedOutputs,
@@ -317,7 +327,7 @@ impl EditTracker {
     }
 
     /// Records that the run has submitted all its inputs and, unless it is detached, has seen every job finish.
-    pub fn finish(&self) {
+    pub(crate) fn finish(&self) {
         let state = &mut *locked(&self.0);
         if state.is_run_stored {
             state.run.has_ended = true;
@@ -327,7 +337,7 @@ impl EditTracker {
     }
 
     /// The messages for the user about this batch's skipped and repeated edits.
-    pub fn report(&self, batch: &str) -> SaveReport {
+    pub(crate) fn report(&self, batch: &str) -> SaveReport {
         locked(&self.0).outcome.report(batch)
     }
 }

@@ -17,6 +17,7 @@ use mutirao_wire::batch::digest;
 use mutirao_wire::project::ProjectSpec;
 use serde::{Deserialize, Serialize};
 
+use super::forwarded::ForwardedVersions;
 use crate::engine::record::LONG_RESUME_WINDOW;
 use crate::files::inputs::InputFiles;
 use crate::files::journal;
@@ -66,6 +67,12 @@ enum MergeLogLine {
         tops: Vec<String>,
         entries: Vec<(String, FileVersion)>,
     },
+    /// The next job gets these versions in addition to what the one before it got.
+    Forwarded(Vec<(String, FileVersion)>),
+    /// This job has got what was forwarded so far.
+    Accepted {
+        job: String,
+    },
 }
 
 /// The inputs that a retry has replaced.
@@ -109,6 +116,9 @@ pub(super) struct MergeLog {
     /// The run's id. `None` in a log of release 0.6.0.
     pub(super) run: Option<String>,
     amendments: Vec<Amendment>,
+    forwarded: ForwardedVersions,
+    /// The paths that this invocation has changed, and not yet forwarded.
+    pub(super) unforwarded: BTreeSet<TreePath>,
     /// For each changed path, its original version followed by each version that a job wrote.
     history: BTreeMap<TreePath, Vec<FileVersion>>,
     /// Maps a fingerprint of the file versions in a set of inputs to the digest under which those inputs were sent.
@@ -174,6 +184,7 @@ impl MergeLog {
     }
 
     pub(super) fn record_change(&mut self, name: &TreePath, job: &str, to: FileVersion) {
+        self.unforwarded.insert(name.clone());
         if self.merged.get(name).is_none_or(|last| last.to != to || !last.is_unsent) {
             self.add(MergeLogLine::Changed { path: escape(name), job: job.to_owned(), to });
         }
@@ -206,6 +217,18 @@ impl MergeLog {
         self.add(MergeLogLine::Amended { jobs, tops, entries });
     }
 
+    /// Records that the next job gets these paths as they are among `inputs`.
+    pub(super) fn record_forwarded(&mut self, names: &BTreeSet<TreePath>, inputs: &InputFiles) {
+        let version = |name| inputs.scan.tree.get(name).map_or(FileVersion::Absent, FileVersion::of);
+        self.add(MergeLogLine::Forwarded(names.iter().map(|name| (escape(name), version(name))).collect()));
+    }
+
+    pub(super) fn record_accepted(&mut self, job: &str) {
+        if self.forwarded.is_used() {
+            self.add(MergeLogLine::Accepted { job: job.to_owned() });
+        }
+    }
+
     fn add(&mut self, line: MergeLogLine) {
         if let Some(Err(error)) = self.file.as_mut().map(|file| file.append(&line)) {
             warn_unrecorded(&error);
@@ -219,6 +242,7 @@ impl MergeLog {
             MergeLogLine::Started => {
                 self.discarded = PathPatterns::default();
                 self.invocations += 1;
+                self.forwarded.on_resumed(self.history.keys());
                 self.sent.clear();
                 self.merged.values_mut().for_each(|change| change.is_unsent = false);
                 self.kept.clear();
@@ -234,6 +258,9 @@ impl MergeLog {
                         && !self.sent.contains_key(&name)
                     {
                         self.resent.entry(name.clone()).or_default().push((self.invocations, content));
+                    }
+                    if self.forwarded.is_used() && self.history.contains_key(&name) && !self.sent.contains_key(&name) {
+                        self.forwarded.set(name.clone(), version);
                     }
                     self.sent.entry(name).or_insert(version);
                 }
@@ -252,6 +279,16 @@ impl MergeLog {
                 self.failed.remove(&job);
                 self.settled.insert(job);
             }
+            MergeLogLine::Forwarded(entries) => {
+                self.forwarded.begin_step();
+                for (name, version) in entries.iter().filter_map(|(path, it)| Some((unescape(path)?, *it))) {
+                    self.forwarded.set(name, version);
+                }
+            }
+            MergeLogLine::Accepted { job } => {
+                let is_kept = self.kept.contains(&job);
+                self.forwarded.on_accepted(job, is_kept);
+            }
             MergeLogLine::Awaits { run } => self.run = Some(run),
             MergeLogLine::Amended { jobs, tops, entries } => self.amendments.push(Amendment {
                 jobs: jobs.into_iter().collect(),
@@ -266,18 +303,23 @@ impl MergeLog {
         self.sent.get(name).copied().unwrap_or(FileVersion::Absent)
     }
 
-    /// The version that the latest retry of a job has sent, if it has replaced that path.
+    /// The version that a job has got in place of the shared one: from its latest retry, or from the jobs before it.
     fn amended(&self, name: &TreePath, job: &str) -> Option<FileVersion> {
         let covers =
             |it: &&Amendment| it.jobs.contains(job) && it.tops.iter().any(|top| name == top || name.is_below(top));
-        Some(self.amendments.iter().rfind(covers)?.entries.get(name).copied().unwrap_or(FileVersion::Absent))
+        match self.amendments.iter().rfind(covers) {
+            Some(retry) => Some(retry.entries.get(name).copied().unwrap_or(FileVersion::Absent)),
+            None => self.forwarded.of_job(name, job, self.kept.contains(job)),
+        }
     }
 
     /// The inputs with this name or below it, each directory before its entries.
     pub(super) fn sent_at_or_below(&self, top: &TreePath) -> Vec<TreePath> {
         let all = self.amendments.iter().map(|it| &it.entries).chain([&self.sent]);
         let below = all.flat_map(|sent| sent.range(top..).take_while(|(it, _)| *it == top || it.is_below(top)));
-        BTreeSet::from_iter(below.map(|(name, _)| name.clone())).into_iter().collect()
+        BTreeSet::from_iter(below.map(|(name, _)| name).chain(self.forwarded.at_or_below(top)).cloned())
+            .into_iter()
+            .collect()
     }
 
     /// The version that a job has started from.

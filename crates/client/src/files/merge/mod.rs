@@ -11,7 +11,7 @@
 //!   plan     decides what to do with each path, and finds conflicts;  commit: applies the plan
 //!   appends  which files have only grown
 //!   symlinks  which links are followed, and which are replaced;  modes: the permissions of merged files
-//!   log      what the run has sent and changed
+//!   log      what the run has sent and changed;  forwarded: what each job has got of those before it
 //!   report   how the result differs from that of a local loop
 //! ```
 //!
@@ -20,6 +20,7 @@
 
 mod appends;
 mod commit;
+mod forwarded;
 mod log;
 mod plan;
 mod report;
@@ -117,6 +118,21 @@ impl OutputMerge {
     pub fn add_inputs(&self, own: &mut InputFiles) {
         own.original_digest = locked(&self.log).original_digest(own);
         locked(&self.log).record_sent(own, own.digest());
+    }
+
+    /// Adds the changes that were merged since the last call to the `shared` inputs of the next job. Every earlier job
+    /// must have been accepted. Returns whether there were any.
+    pub(crate) fn forward(&self, shared: &mut InputFiles) -> io::Result<bool> {
+        let mut log = locked(&self.log);
+        let names = std::mem::take(&mut log.unforwarded);
+        names.iter().try_for_each(|name| shared.read_again(name))?;
+        log.record_forwarded(&names, shared);
+        Ok(!names.is_empty())
+    }
+
+    /// Records that this job has got what was [forwarded](OutputMerge::forward) so far.
+    pub(crate) fn on_accepted(&self, job: &JobId) {
+        locked(&self.log).record_accepted(job.as_str());
     }
 
     /// Records a job that was submitted before the run was resumed.
