@@ -182,18 +182,19 @@ def test_each_call_of_joblib_has_its_own_checkpoint(cluster, options, tmp_path, 
         assert joblib.Parallel(**options)(map(joblib.delayed(remember), range(3))) == [0, 1, 2]
 
 
-def test_a_wrong_path_and_files_outside_the_checkpoint_are_named_once(cluster, caplog):
+def test_a_resumed_call_has_its_other_files_and_a_wrong_path_is_named_once(cluster, caplog):
     def resume():
+        with open("history.csv", "a") as history:
+            history.write("row\n")
         if not os.path.exists("state"):
             Path("state").write_text("x")
-            Path("history.csv").write_text("x")
             time.sleep(600)
+        return Path("history.csv").read_text()
 
     with mutirao.Executor(checkpoint=["state", "typo"], timeout=4) as pool:
-        for call in [pool.submit(resume), pool.submit(resume)]:
-            call.result()
-    lacking, missing = caplog.messages
-    assert "without 'history.csv'" in lacking
+        calls = [pool.submit(resume), pool.submit(resume)]
+        assert [call.result() for call in calls] == ["row\nrow\n"] * 2
+    [missing] = [message for message in caplog.messages if "checkpoint" in message]
     assert "never wrote its checkpoint 'typo'" in missing
 
 

@@ -45,6 +45,9 @@ pub enum Following {
     NewJob,
     /// From its submission, and the user expects several attempts, so each is written in full.
     EveryAttempt,
+    /// From its submission, and the user expects several attempts. One that resumes from a checkpoint begins by
+    /// repeating the earlier output, which is written once.
+    ResumingAttempts,
     /// The job may already have printed something, and the output begins with the first chunk that arrives.
     Late,
     /// Like `Late`, but the caller also supplies reports, which fill the gap before that chunk.
@@ -341,7 +344,7 @@ impl OutputWriter {
         if old.offset > 0 && old.chunks != ChunkFlow::Broken {
             self.interrupted.insert(old.number, (old.offset, self.streams.each_ref().map(StreamState::position)));
         }
-        if old.length() > 0 && self.following != Following::EveryAttempt {
+        if old.length() > 0 && !matches!(self.following, Following::EveryAttempt | Following::ResumingAttempts) {
             self.faults.replaced_attempt = Some(old.number);
         }
         for state in &mut self.streams {

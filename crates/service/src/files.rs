@@ -12,7 +12,6 @@ use std::time::Duration;
 use mutirao_conventions::time_limits::max_stop_time;
 use mutirao_wire::Json;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::checkpoint::UnsavedOutput;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::OUTPUT_FILE;
 use mutirao_wire::terminal::InheritedVariables;
@@ -89,8 +88,8 @@ pub struct Workspace {
     /// Whether the sandbox has denied a guest something of which its master did not know when it stopped the job.
     pub has_unreported_denial: AtomicBool,
     pub checkpoint: Option<Arc<Checkpoint>>,
-    /// For a run that resumes from a checkpoint, the output that earlier attempts wrote outside it.
-    pub unsaved_outputs: OnceLock<UnsavedOutput>,
+    /// Set if the run resumes from a checkpoint: whether that has all that the job had printed on standard output.
+    pub resumes_with_stdout: OnceLock<bool>,
     /// The `PARAMS` of the assignment and their parsed form, which is empty for services other than `shell`.
     pub command: Option<(Json, Arc<CommandSpec>)>,
     /// Whether the job belongs to another master, which has borrowed the slot.
@@ -127,7 +126,7 @@ impl Workspace {
             has_spilled: AtomicBool::new(false),
             has_unreported_denial: AtomicBool::new(false),
             checkpoint: None,
-            unsaved_outputs: OnceLock::new(),
+            resumes_with_stdout: OnceLock::new(),
             command: None,
             is_guest: false,
             setups: None,
@@ -144,7 +143,10 @@ impl Workspace {
     pub fn set_stop(&mut self, requested: Duration, limit: Duration, checkpoint: Option<Vec<PathBuf>>) {
         self.grace = requested.min(limit);
         self.time_to_stop = max_stop_time(requested, checkpoint.is_some()).min(limit);
-        self.checkpoint = checkpoint.map(|paths| Arc::new(Checkpoint::new(self.dir(), paths)));
+        self.checkpoint = checkpoint.map(|paths| {
+            let copies_dir = self.root.with_file_name(uuid::Uuid::new_v4().simple().to_string());
+            Arc::new(Checkpoint::new(self.dir(), paths, copies_dir, self.max_bytes))
+        });
     }
 
     pub fn dir(&self) -> PathBuf {
@@ -168,7 +170,6 @@ impl Workspace {
 
     /// Records that the inputs have arrived. `input` is the name of [`JobFiles::input`].
     pub fn set_inputs(&self, input: Option<&Path>) {
-        self.checkpoint.iter().for_each(|checkpoint| checkpoint.begin());
         let dir = self.dir();
         // An input may have the default output name, if it is an earlier job's output. The new output then goes
         // elsewhere, so that the input is not overwritten while it is read.

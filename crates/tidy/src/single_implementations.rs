@@ -27,8 +27,6 @@ const MAY_RENAME: &[(&str, &str)] = &[
     ("crates/client/src/user_files/mod.rs", ""),
     // This module creates a key, and must never replace one.
     ("crates/proxy/src/sticky.rs", ""),
-    // This module renames a directory, which cannot be replaced atomically like a file.
-    ("crates/service/src/checkpoint/recent.rs", ""),
 ];
 
 /// The code that may handle shell quotes and operators.

@@ -12,12 +12,12 @@ use mutirao_core::FileEvent;
 use mutirao_files::link::LinkRequest;
 use mutirao_files::store::Folder;
 use mutirao_files::{Object, refused};
-use mutirao_wire::checkpoint::{folder_of, series_of};
+use mutirao_wire::checkpoint::folder_of;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobId, JobStatus, quote};
 
+use crate::Transfers;
 use crate::grants::{TransferGrant, WriteGrant, forbidden};
-use crate::{SharedFiles, Transfers};
 
 /// How long to wait for a silent attempt. An attempt that is stopping reports every second.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -86,11 +86,13 @@ impl CheckpointSavers {
     }
 }
 
-impl SharedFiles {
-    /// The root hashes of the file trees of a job's checkpoints, the newest first.
-    pub(crate) fn checkpoints(&self, set: &str, job: &JobId) -> io::Result<Vec<Object>> {
-        Ok(self.store.checkpoints(set, &series_of(job))?.into_iter().flat_map(|folder| folder.roots).collect())
-    }
+/// A checkpoint that another lab has made gets this second root, which its sender cannot leave out.
+fn neighbour_mark() -> Object {
+    Object::of(b"")
+}
+
+pub(crate) fn is_from_neighbour(checkpoint: &Folder) -> bool {
+    checkpoint.roots.get(1) == Some(&neighbour_mark())
 }
 
 impl Transfers<'_> {
@@ -111,6 +113,13 @@ impl Transfers<'_> {
             self.notify_file_event(attempt.clone(), FileEvent::AwaitsCheckpoint);
         }
         waits
+    }
+
+    /// Whether this lender belongs to another lab. `None` if it is not connected.
+    pub(crate) fn is_neighbour(&self, lender: &str) -> Option<bool> {
+        let view = self.host.view();
+        let mut routes = view.slots().into_iter().flat_map(|slots| slots.routes_to_lenders());
+        routes.find(|route| route.partner.as_str() == lender).map(|route| route.is_neighbour)
     }
 
     /// Authorises a checkpoint upload (`PUT` with `SAVING`). This is allowed even if the attempt was abandoned or the
@@ -145,7 +154,11 @@ impl Transfers<'_> {
         let folder = match (request.checkpoint, &request.folders[..]) {
             (None, []) => return Ok(TransferGrant::Nothing { wait: false }),
             (Some(number), [Folder { roots, .. }]) if roots.len() == 1 => {
-                Folder { set, folder: folder_of(job, attempt.attempt, number), roots: roots.clone() }
+                let mut roots = roots.clone();
+                if lender.as_ref().is_some_and(|lender| self.is_neighbour(lender) != Some(false)) {
+                    roots.push(neighbour_mark());
+                }
+                Folder { set, folder: folder_of(job, attempt.attempt, number), roots }
             }
             _ => return Err(refused("a CHECKPOINT request needs one item each in FOLDERS and ROOTS, or none")),
         };

@@ -28,7 +28,7 @@ use crate::transfer_token::TransferToken;
 pub(crate) enum TransferGrant {
     /// Read the inputs of a job: the files in the named file set, and those from its dependencies. The last field is
     /// the attempt that is waiting for these inputs, if any.
-    Inputs(String, Option<DependencySpec>, Option<Attempt>),
+    Inputs(String, Option<DependencySpec>, Option<InputsReader>),
     /// Read a job's outputs within the reader's access scope, and also its checkpoints if a job id is given.
     Outputs(FolderRef, AccessScope, Option<JobId>),
     /// Transfer nothing. The answer only says whether the caller should retry.
@@ -65,6 +65,12 @@ pub(crate) enum TransferGrant {
     Start,
     /// Forward the request to a guest job's own master, which authorises it.
     Relay(BorrowerRoute),
+}
+
+/// The attempt that fetches its inputs.
+pub(crate) struct InputsReader {
+    pub(crate) attempt: Attempt,
+    pub(crate) is_at_neighbour: bool,
 }
 
 /// Permission to write these folders to the store.
@@ -326,7 +332,8 @@ impl Transfers<'_> {
             if request.action == LinkAction::Roots && self.host.view().after_of(&attempt.job_id).is_some() {
                 self.notify_file_event(attempt.clone(), FileEvent::RequestsInputs);
             }
-            return self.inputs_of(&attempt.job_id.clone(), Some(attempt)).ok_or_else(ended);
+            let is_at_neighbour = lender.is_some_and(|lender| self.is_neighbour(&lender) == Some(true));
+            return self.inputs_of(&job.job_id, Some(InputsReader { attempt, is_at_neighbour })).ok_or_else(ended);
         }
         if request.action == LinkAction::Roots {
             self.notify_file_event(attempt.clone(), FileEvent::WantsPrefetch);
@@ -343,7 +350,7 @@ impl Transfers<'_> {
         }
     }
 
-    pub(crate) fn inputs_of(&self, job: &JobId, attempt: Option<Attempt>) -> Option<TransferGrant> {
+    pub(crate) fn inputs_of(&self, job: &JobId, reader: Option<InputsReader>) -> Option<TransferGrant> {
         let view = self.host.view();
         let (set, _) = view.files_of(job, self.now)?;
         let dependency_spec = match view.after_of(job) {
@@ -353,7 +360,7 @@ impl Transfers<'_> {
             }
             None => None,
         };
-        Some(TransferGrant::Inputs(set.to_string(), dependency_spec, attempt))
+        Some(TransferGrant::Inputs(set.to_string(), dependency_spec, reader))
     }
 
     fn grant_to_guest(

@@ -12,10 +12,12 @@ use mutirao_core::FileEvent;
 use mutirao_files::link::{LinkAction, LinkAnswer, LinkRequest, TransferLink, is_disconnect, parts_size};
 use mutirao_files::store::{AccessScope, ObjectPin, StoreReader};
 use mutirao_files::{KeepaliveFn, KeepaliveReader, LARGE_BYTES, MAX_ENTRIES, Object, ObjectSource};
+use mutirao_wire::checkpoint::series_of;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::INPUTS;
 use mutirao_wire::{Attempt, JobId};
 
+use crate::checkpoints::is_from_neighbour;
 use crate::fetched::DownloadTracker;
 use crate::folders::{DependencySpec, DependencyTree, FolderRef, StoredFolder};
 use crate::grants::{TransferGrant, WriteGrant, forbidden};
@@ -96,17 +98,24 @@ pub(crate) fn serve(shared: &SharedFiles, mut link: TransferLink, rights: &Right
                 upload.pin.take_if(|_| !has_next_round);
                 if request.checkpoint.is_some() && answer.is_ok() && !has_next_round {
                     let roots = grant.folders.first().map(|folder| &folder.roots);
-                    let event =
-                        FileEvent::SavedCheckpoint(BuildHasherDefault::<DefaultHasher>::new().hash_one(roots) as u32);
+                    let digest = BuildHasherDefault::<DefaultHasher>::new().hash_one(roots) as u32;
+                    let event = if request.same_state {
+                        FileEvent::RenewedCheckpoint
+                    } else {
+                        FileEvent::SavedCheckpoint(digest)
+                    };
                     grant.attempt.iter().for_each(|attempt| shared.notify(attempt, event));
                 }
                 shared.report_disk_full(answer.as_ref().err(), grant.attempt.as_ref());
                 link.answer(answer)?;
             }
-            Ok((TransferGrant::Inputs(set, dependency_spec, attempt), request)) => {
+            Ok((TransferGrant::Inputs(set, dependency_spec, reader), request)) => {
+                let is_at_neighbour = reader.as_ref().is_some_and(|it| it.is_at_neighbour);
+                let attempt = reader.map(|it| it.attempt);
                 let found = find_inputs(&mut link, &set, dependency_spec.as_ref());
-                let found =
-                    found.and_then(|it| it.with_checkpoints(shared, &set, attempt.as_ref().map(|it| &it.job_id)));
+                let found = found.and_then(|it| {
+                    it.with_checkpoints(shared, &set, attempt.as_ref().map(|it| &it.job_id), is_at_neighbour)
+                });
                 let begun = Instant::now();
                 shared.report_disk_full(found.as_ref().err(), attempt.as_ref());
                 if read(shared, found, &request, &mut link)?
@@ -120,7 +129,7 @@ pub(crate) fn serve(shared: &SharedFiles, mut link: TransferLink, rights: &Right
                 let found = with_keepalive(&mut link, |keepalive| {
                     ReadableTrees::for_outputs(shared, &location, &request, keepalive)
                 });
-                let found = found.and_then(|it| it.with_checkpoints(shared, &location.set, job.as_ref()));
+                let found = found.and_then(|it| it.with_checkpoints(shared, &location.set, job.as_ref(), false));
                 if read(shared, found, &request, &mut link)? {
                     downloads.record_sent(&location, &request);
                     // Give the client's access scope the large objects that it has downloaded. If the client submits
@@ -276,9 +285,17 @@ impl ReadableTrees {
         Ok(ReadableTrees { answer, dependency_tree: None, checkpoints: Vec::new() })
     }
 
-    fn with_checkpoints(mut self, shared: &SharedFiles, set: &str, job: Option<&JobId>) -> io::Result<ReadableTrees> {
-        self.checkpoints = job.map_or(Ok(Vec::new()), |job| shared.checkpoints(set, job))?;
+    fn with_checkpoints(
+        mut self,
+        shared: &SharedFiles,
+        set: &str,
+        job: Option<&JobId>,
+        is_for_neighbour: bool,
+    ) -> io::Result<ReadableTrees> {
+        let folders = job.map_or(Ok(Vec::new()), |job| shared.store.checkpoints(set, &series_of(job)))?;
+        self.checkpoints = folders.iter().filter_map(|folder| folder.roots.first().copied()).collect();
         self.answer.checkpoint = self.checkpoints.first().copied();
+        self.answer.only_data = !is_for_neighbour && folders.first().is_some_and(is_from_neighbour);
         Ok(self)
     }
 

@@ -65,11 +65,9 @@ impl Transfers<'_> {
         is_speculative: bool,
     ) -> io::Result<TransferGrant> {
         let view = self.host.view();
-        let mut routes = view.slots().into_iter().flat_map(|slots| slots.routes_to_lenders());
-        let route = lender.map(|lender| routes.find(|route| route.partner.as_str() == lender));
-        let is_for_neighbour = match route {
+        let is_for_neighbour = match lender.map(|lender| self.is_neighbour(lender)) {
             Some(None) => return Err(busy("the master that runs this job is not connected")),
-            Some(Some(route)) => route.is_neighbour,
+            Some(Some(is_neighbour)) => is_neighbour,
             None => false,
         };
         match view.job_options(&attempt.job_id).and_then(|options| options.variables.as_ref()) {

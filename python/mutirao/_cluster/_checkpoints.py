@@ -41,27 +41,20 @@ def is_part(path: str, checkpoint: Collection[str]) -> bool:
 
 
 class Warnings:
-    """Says once if a resumed call lacked files, and once if a call never wrote its checkpoint."""
+    """Says once if a call never wrote its checkpoint."""
 
     def __init__(self) -> None:
-        self._told: set[str] = set()
+        self._has_told = False
 
     def report(self, job: Fields) -> None:
         result = job.get("RESULT")
         if not isinstance(result, dict):
             return
-        unsaved = result.get("INCOMPLETE")
-        if isinstance(unsaved, dict):
-            lost = "resumed from its checkpoint without {} of an earlier attempt; add what it needs to checkpoint="
-            self._tell(job, lost, unsaved.get("FILES"))
-        if job["STATUS"] != "NOK":
-            self._tell(job, "never wrote its checkpoint {}; check the path", result.get("CHECKPOINTS_NOT_SEEN"))
-
-    def _tell(self, job: Fields, text: str, paths: object) -> None:
-        if isinstance(paths, list) and paths and text not in self._told:
-            self._told.add(text)
+        paths = result.get("CHECKPOINTS_NOT_SEEN")
+        if job["STATUS"] != "NOK" and isinstance(paths, list) and paths and not self._has_told:
+            self._has_told = True
             names = ", ".join(repr(re.sub(r"^work[/\\]", "", str(path))) for path in paths)
-            note(f"job {job['JOB_ID']} {text.format(names)}")
+            note(f"job {job['JOB_ID']} never wrote its checkpoint {names}; check the path")
 
 
 def pass_on(bridge: Bridge, job_id: str, has_new_limits: bool, job: Fields, then: Callable[[Fields], None]) -> None:

@@ -168,7 +168,9 @@ impl RetryArgs {
                 );
             }
         } else if jobs.any(|job| job.options.checkpoint.is_some()) {
-            eprintln!("note: jobs with a checkpoint resume from it, with the new inputs");
+            eprintln!(
+                "note: jobs with a checkpoint resume from it, unless they had changed one of the replaced inputs"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Speculative execution: an idle local worker duplicates a guest job that never finishes.
+//! Speculative execution: an idle local worker duplicates a guest job that never finishes. Also tests what a job takes
+//! from a neighbour's checkpoint.
 
 use std::fs;
 
@@ -60,9 +61,34 @@ fn a_sandboxed_speculative_attempt_ends_the_batch_with_only_its_own_files_and_li
         let client = std::thread::spawn(move || succeeds(&mut each));
         labs.wait_running(1);
         let _own = labs.own_worker();
-        assert_eq!(client.join().unwrap(), "1000001\n1\n");
+        // The speculative attempt repeats the first line of the original if that has saved a checkpoint in time.
+        let printed = client.join().unwrap();
+        let is_resumed = options.contains("checkpoint") && printed == "1\n1000001\n1\n";
+        assert!(is_resumed || printed == "1000001\n1\n", "{printed}");
         assert!(fs::read_to_string(labs.dir.path().join("out")).unwrap().ends_with("\n1000001\n"));
     }
+}
+
+#[test]
+#[ignore = "needs Landlock: .ci/run ignored"]
+fn a_job_takes_only_data_home_from_the_checkpoint_of_a_neighbour() {
+    let labs = SandboxedNeighbours::start();
+    let helper = labs.helper("helper", &[]);
+    let jobs = ["rows.csv", "json.py"].map(|file| {
+        let line = format!("echo $ATTEMPT >> {file}; cat {file}; echo 1 > state; test $ATTEMPT = 3");
+        let mut submit = labs.home.node.command("submit --neighbours --checkpoint state --attempts 2 --retry-on-exit");
+        let job = succeeds(submit.args(["--", "sh", "-c", &line])).split_whitespace().next().unwrap().to_owned();
+        assert_eq!(labs.home.result(&job)["RESULT"]["STDOUT"], "1\n1\n2\n");
+        job
+    });
+    drop(helper);
+    let _own = labs.own_worker();
+    labs.home.wait_worker("own", "IDLE");
+    let printed = jobs.map(|job| {
+        labs.home.ask(&json!({"TASK": "RETRY", "JOB_ID": job}));
+        labs.home.result(&job)["RESULT"]["STDOUT"].clone()
+    });
+    assert_eq!(printed, ["1\n1\n2\n1\n2\n3\n", "3\n"]);
 }
 
 #[test]

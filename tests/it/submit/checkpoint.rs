@@ -101,7 +101,7 @@ fn sigterm_from_outside_in_the_middle_of_a_write_leaves_the_version_before() {
     let site = SecuredDir::new();
     let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
-    let copied = "until test -e ../checkpoint/state; do sleep 0.1; done";
+    let copied = "until grep -qsx whole ../../*/*-*; do sleep 0.1; done; sleep 2";
     let line = format!("{RESUME}; echo whole > state; {copied}; exec > state; echo half; kill $$");
     let job = submit(&site, &master, "--checkpoint state --retry-on-exit", &line);
     assert_eq!(printed(&master, &job), "whole\n");
@@ -251,27 +251,76 @@ fn a_checkpoint_that_cannot_work_is_refused_or_named() {
     assert!(out.contains("checkpoint is not saved") && out.contains("--max-file-bytes"), "{out}");
 }
 
+/// Runs `each` in a new project, whose `job.sh` has these steps. With `end`, each step but the last ends its attempt.
+/// Returns what the job has printed, and a description of the project.
+fn run_steps(master: &TestMaster, steps: &[&str], end: &str) -> (String, String) {
+    let site = SecuredDir::new();
+    let mut script = "set -e; n=$(cat step 2>/dev/null || echo 0)\n".to_owned();
+    for (nth, step) in steps.iter().enumerate() {
+        let end = if nth + 1 < steps.len() { end } else { "" };
+        script += &format!("if [ $n -le {nth} ]; then {step}; echo {} > step; {end}\nfi\n", nth + 1);
+    }
+    let files = "mkdir -p p/old p/tree; cd p; for name in log edited moved gone old/a tree/a again tool; do \
+                 echo $name > $name; done";
+    succeeds(&mut site.shell(files));
+    fs::write(site.path("p/job.sh"), script).unwrap();
+    let options = "--retry-on-exit --attempts 5 --checkpoint step --checkpoint last --project --setup";
+    let mut each = site.command(&format!("each --to {} {options}", master.address()));
+    each.args(["mkdir made; echo product > made/a; echo product > made/b", ": {}; sh job.sh", ":::", "a"]);
+    let printed = succeeds(each.current_dir(site.path("p")));
+    let describe = "cd p; rm job.sh; find . -name '.?*' -prune -o -printf '%p %y %m %l\\n' | sort; grep -r '' * | sort";
+    (printed, succeeds(&mut site.shell(describe)))
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_job_that_resumes_twice_has_the_output_and_the_files_of_one_that_is_not_interrupted() {
+    let master = TestMaster::start(&[]);
+    let _worker = worker(&master, "w", &EXEC);
+    let steps = [
+        "echo one | tee -a log rows; sed -i s/e/E/ edited; mv moved there; rm -r gone old tree again made/a; \
+         chmod +x tool; mkdir empty tree v1; chmod 700 empty; touch tree/b temporary; echo w > v1/w; ln -s v1 last; \
+         ln -s /dev/null null; echo more >> made/b",
+        "echo two | tee -a log rows; rm temporary; echo new > again; mv v1 v2; ln -sfn v2 last; test ! -e made/a",
+        "echo three | tee -a log rows; readlink null last; rm null; cat made/b",
+    ];
+    assert_eq!(run_steps(&master, &steps, "exit 1"), run_steps(&master, &steps, ""));
+}
+
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn what_a_resumed_job_lacks_is_named_and_a_second_path_keeps_it() {
+fn the_files_of_a_job_that_never_rests_are_saved_as_they_are_at_one_instant() {
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&EXPIRING);
+    let mut first = worker(&master, "first", &EXEC);
+    let line = "test -e state && exec echo $(($(wc -l < a) - $(wc -l < z))); echo 1 > state; \
+                exec 3>a 4>z; head -c 3000000 /dev/zero > m; while :; do echo >&3; echo >&4; done";
+    let job = submit(&site, &master, "--checkpoint state", line);
+    wait_for("a checkpoint", || fetched(&site, &master, &job));
+    first.kill();
+    let _second = worker(&master, "second", &EXEC);
+    let difference = printed(&master, &job);
+    assert!(["0\n", "1\n"].contains(&difference.as_str()), "{difference}");
+}
+
+#[test]
+fn a_job_starts_again_if_one_of_its_files_is_too_large_for_a_checkpoint() {
+    let site = SecuredDir::new();
+    let master = TestMaster::start(&["--max-file-bytes", "1M"]);
+    let _worker = worker(&master, "w", &EXEC);
+    let line = "test $ATTEMPT = 1 || exec ls; echo 1 > state; mkdir d; head -c 2000000 /dev/zero > d/large; false";
+    let job = submit(&site, &master, "--checkpoint state --retry-on-exit", line);
+    assert_eq!(printed(&master, &job), "");
+}
+
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn a_checkpoint_that_is_never_written_is_named() {
     let site = SecuredDir::new();
     let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
-    let run = |options: &str| {
-        let words =
-            format!("each --to {} --retry-on-exit --checkpoint {{}}.state --output rows {options}", master.address());
-        let line = "echo $ATTEMPT | tee -a rows; test -e {}.state || { echo 1 > {}.state; false; }";
-        exits(0, site.command(&words).args([line, ":::", "a"])).1
-    };
-    let output = run("--checkpoint typo");
-    for words in
-        ["may be incomplete: rows", "standard output may be incomplete", "without ever writing its --checkpoint typo"]
-    {
-        assert!(output.contains(words), "{output}");
-    }
-    let output = run("--checkpoint rows");
-    assert!(!output.contains("incomplete: rows") && !output.contains("without ever writing"), "{output}");
-    assert_eq!(fs::read_to_string(site.path("rows")).unwrap(), "1\n2\n");
+    let output = exits(0, &mut site.command(&format!("each --to {} --checkpoint typo echo ::: a", master.address()))).1;
+    assert!(output.contains("without ever writing its --checkpoint typo"), "{output}");
 }
 
 #[test]

@@ -1,9 +1,9 @@
-//! Passes a job's checkpoint to the job that replaces it in a batch update. Also warns if a resumed job may have lost
-//! output that was not in its checkpoint.
+//! Passes a job's checkpoint to the job that replaces it in a batch update. Also warns if a job never wrote its
+//! checkpoint.
 
 use std::sync::Arc;
 
-use mutirao_wire::checkpoint::{INCOMPLETE, NEVER_SEEN, UnsavedOutput};
+use mutirao_wire::checkpoint::NEVER_SEEN;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Body, ErrorCode, JobId, JobRef, Json, RetryOptions, RetryRequest};
 use serde::de::DeserializeOwned;
@@ -66,7 +66,7 @@ impl BatchRun {
     }
 }
 
-/// Warns if a resumed job may have lost output that was not in its checkpoint, or if a job never wrote its checkpoint.
+/// Warns if a job never wrote its checkpoint.
 #[derive(Default)]
 pub struct CheckpointWarnings {
     /// Whether a checkpoint path that never appeared was reported. Once is enough, because it is usually wrong for all
@@ -79,24 +79,6 @@ impl CheckpointWarnings {
     pub fn report(&mut self, job: &JobId, result: Option<&Json>, show: EventHandler) {
         let Some(result) = result else { return };
         let warn = |text: String| show(EngineEvent::Explanation(&one_line(&format!("warning: job {job} {text}"))));
-        let unsaved: UnsavedOutput = result_field(result, INCOMPLETE).unwrap_or_default();
-        if !unsaved.files.is_empty() || unsaved.has_more {
-            let more = if unsaved.has_more { " and more" } else { "" };
-            warn(format!(
-                "resumed from its checkpoint without these files of an earlier attempt, so they may be incomplete: \
-                 {}{more}. To keep a file, name it with another --checkpoint, and close it after each write",
-                unsaved.files.join(", ")
-            ));
-        }
-        let streams = [unsaved.stdout.then_some("standard output"), unsaved.stderr.then_some("standard error")];
-        let streams = Vec::from_iter(streams.into_iter().flatten()).join(" and ");
-        if !streams.is_empty() {
-            warn(format!(
-                "resumed from its checkpoint, but the text that an earlier attempt had printed was not saved, so \
-                 its {streams} may be incomplete. To keep printed text, append it to a file, and name the file with \
-                 another --checkpoint"
-            ));
-        }
         if !self.reported_missing_path
             && let Some(paths) = result_field::<Vec<String>>(result, NEVER_SEEN)
         {

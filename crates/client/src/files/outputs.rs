@@ -16,10 +16,11 @@ use mutirao_files::attached::{self, OutputsSummary};
 pub use mutirao_files::link::LinkPool;
 use mutirao_files::link::{LinkRequest, ObjectSink, Receipt, TransferPeer, disconnect_error};
 use mutirao_files::local::{LocalObjects, supports_symlinks, with_path};
-use mutirao_files::project::{CONFLICTS_DIR, is_cache, is_in_git, outermost};
+use mutirao_files::project::{CONFLICTS_DIR, PARENT, is_cache, is_in_git, outermost};
 use mutirao_files::scan::is_ignore_file;
 use mutirao_files::{FileEntry, MAX_ENTRIES, Object, Tree, TreeNode, TreePath, listing, refused};
 use mutirao_os::FileStamp;
+use mutirao_wire::checkpoint::{CheckpointNotes, MAX_NOTES_BYTES, NOTES_FILE, PRINTED_FILE};
 use mutirao_wire::setup::is_from_neighbour;
 use mutirao_wire::{Address, JobId, JobRef, Json};
 
@@ -134,12 +135,8 @@ impl JobOutputs {
             let answer = peer.newest_roots()?;
             let read = |root: &Object| listing::read(*root, MAX_ENTRIES, &mut |level| peer.load_listings(level));
             let mut tree = answer.roots.first().map(read).transpose()?.unwrap_or_default();
-            if let Some(mut checkpoint) = answer.checkpoint.as_ref().map(read).transpose()? {
-                checkpoint.remove(&TreePath::default().child(mutirao_wire::checkpoint::NOTES_FILE.as_ref()));
-                // The checkpoint takes precedence, because the files that a failed attempt left at its paths may be
-                // half written.
-                checkpoint.merge_missing(&tree);
-                tree = checkpoint;
+            if let Some(checkpoint) = answer.checkpoint.as_ref().map(read).transpose()? {
+                tree = with_checkpoint(&tree, checkpoint, peer)?;
             }
             Ok((tree, OutputStorage::InStore))
         })
@@ -528,4 +525,27 @@ pub(super) fn prepare_path(dir: &Path, name: &TreePath, node: &TreeNode, saved: 
         }
     }
     Ok(path)
+}
+
+/// Adds a job's checkpoint to the `outputs` of its failed attempt. The checkpoint wins at the paths that the job names,
+/// where the attempt may have left half-written files. Elsewhere the outputs are newer, such as the end of a log.
+fn with_checkpoint(outputs: &Tree, mut checkpoint: Tree, peer: &TransferPeer<'_>) -> io::Result<Tree> {
+    let notes = checkpoint.file(NOTES_FILE).map(|file| file.content).filter(|content| content.size <= MAX_NOTES_BYTES);
+    let text = peer.load_listings(notes.as_slice())?.into_values().next().unwrap_or_default();
+    let notes: CheckpointNotes = serde_json::from_slice(&text).unwrap_or_default();
+    checkpoint.remove(&TreePath::default().child(NOTES_FILE.as_ref()));
+    let beside = TreePath::default().child(PARENT.as_ref());
+    checkpoint.remove(&beside.child(PRINTED_FILE.as_ref()));
+    if checkpoint.descendants(&beside).next().is_none() {
+        checkpoint.remove(&beside);
+    }
+    let named = Vec::from_iter(notes.paths.iter().filter_map(|path| listing::unescape(path)));
+    let targets = Vec::from_iter(named.iter().filter_map(|path| checkpoint.resolve(path)));
+    let mut tree = if named.is_empty() { checkpoint.clone() } else { Tree::default() };
+    for (name, node) in named.iter().chain(&targets).flat_map(|path| checkpoint.subtree(path)) {
+        tree.insert(name.clone(), node.clone())?;
+    }
+    tree.merge_missing(outputs);
+    tree.merge_missing(&checkpoint);
+    Ok(tree)
 }

@@ -28,6 +28,8 @@ pub enum FileEvent {
     AwaitsCheckpoint,
     /// The attempt has saved a checkpoint with this digest.
     SavedCheckpoint(u32),
+    /// The attempt has saved a checkpoint with newer files, but with the same state as before.
+    RenewedCheckpoint,
     /// The inputs arrived late, so the worker asks whether it should still start the attempt. After passing this event,
     /// get the answer from [`super::CoreView::is_running`].
     RequestsStart,
@@ -116,6 +118,7 @@ impl JobHandler<'_> {
                 return self.queue.on_assignment_sent(attempt, now);
             }
             FileEvent::SavedCheckpoint(digest) => return self.queue.checkpoint_saved(&attempt.job_id, digest, now),
+            FileEvent::RenewedCheckpoint => return self.queue.checkpoint_renewed(&attempt.job_id),
             FileEvent::Uploading => self.slots.iter_mut().for_each(|slots| slots.keep_lender_links_open(now)),
         }
         self.queue.extend_deadline(attempt, now);

@@ -105,6 +105,9 @@ pub struct LinkRequest {
     /// With `SAVING`: the number of the checkpoint that the folder contains.
     #[serde(skip_serializing_if = "is_default")]
     pub checkpoint: Option<u32>,
+    /// With `CHECKPOINT`: only files outside the paths that the job names have changed, so the job has not progressed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub same_state: bool,
     /// With `SAVING`: why a checkpoint was not saved.
     #[serde(skip_serializing_if = "is_default")]
     pub unsaved: Option<String>,
@@ -232,6 +235,9 @@ pub struct LinkAnswer {
     /// The root listing of the job's latest checkpoint.
     #[serde(skip_serializing_if = "is_default")]
     pub checkpoint: Option<Object>,
+    /// Whether another lab has made that checkpoint and the attempt runs in this one, so that it must take no programs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub only_data: bool,
     /// Whether to retry the request, because a newer checkpoint may still be uploading.
     #[serde(skip_serializing_if = "is_default")]
     pub wait: bool,

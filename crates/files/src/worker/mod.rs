@@ -10,6 +10,7 @@
 mod input_tree;
 mod outputs;
 mod replacements;
+mod restore;
 #[cfg(all(test, unix))]
 mod tests;
 mod watch;
@@ -25,7 +26,8 @@ pub use input_tree::InputTree;
 use mutirao_auth::nonce;
 use mutirao_os::{FileStamp, create_scratch_dir, nanoseconds_of, shows_changes};
 use mutirao_wire::files::{PARAMS_FILE, STDIN_FILE};
-pub use outputs::RunOutputs;
+pub use outputs::{RunOutputs, worker_entries};
+pub use restore::EarlierChanges;
 use watch::{ChangeMonitor, ChangeWatch, Suspects};
 
 use crate::local::{self, remove_all, with_path};
@@ -304,13 +306,6 @@ impl Checkout {
         self.root.join(FILES)
     }
 
-    /// Treats everything at or below this path as written by the run.
-    pub fn count_as_output(&mut self, path: &TreePath) {
-        for name in Vec::from_iter(self.placed_from(path).cloned()) {
-            self.forget_input(&name);
-        }
-    }
-
     /// If `is_protected`, removes write permission from the inputs that are read-only on the client. Otherwise makes
     /// them writable again. The permissions persist when the directory is reused for another run.
     pub fn protect_read_only(&mut self, is_protected: bool) -> io::Result<()> {
@@ -561,7 +556,18 @@ pub(crate) fn write_file(
     now: i64,
     bytes: &mut dyn Read,
 ) -> io::Result<()> {
-    let mut file = File::create_new(path)?;
+    fill_file(File::create_new(path)?, path, entry, checksum, now, bytes)
+}
+
+/// Like [`write_file`], for the empty `file` at `path`.
+fn fill_file(
+    mut file: File,
+    path: &Path,
+    entry: &FileEntry,
+    checksum: Option<u32>,
+    now: i64,
+    bytes: &mut dyn Read,
+) -> io::Result<()> {
     let mut hasher = ObjectHasher::new();
     let mut crc = crc32fast::Hasher::new();
     for_each_chunk(bytes.chain(io::repeat(0)).take(entry.content.size), |chunk| {

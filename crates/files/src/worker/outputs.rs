@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mutirao_os::{FileStamp, has_own_acl};
+use mutirao_wire::checkpoint::PRINTED_FILE;
 use mutirao_wire::files::OUTPUT_FILE;
 
 use super::{Checkout, PlacedInput, walk, walk_from};
@@ -16,7 +17,12 @@ use crate::project::{PARENT, is_environment, outermost};
 use crate::{FileEntry, MAX_ENTRIES, Tree, TreeNode, TreePath, too_large};
 
 /// The entries that the worker itself keeps beside the directory of a run, apart from [`INTERNAL_OUTPUTS`].
-const WORKER_ENTRIES: [&str; 4] = [super::FILES, "checkpoint", "setup-inputs", "unpacked"];
+const WORKER_ENTRIES: [&str; 4] = [super::FILES, "setup-inputs", "unpacked", PRINTED_FILE];
+
+/// The entries beside the directory of a run that no checkpoint carries.
+pub fn worker_entries() -> impl Iterator<Item = &'static str> {
+    WORKER_ENTRIES.into_iter().chain(INTERNAL_OUTPUTS).filter(|name| ![OUTPUT_FILE, PRINTED_FILE].contains(name))
+}
 
 /// The files that a run has written.
 #[derive(Default)]

@@ -53,6 +53,13 @@ impl Queue {
         }
     }
 
+    /// Schedules a checkpoint for replication that is no progress, because only files such as a log have changed.
+    pub fn checkpoint_renewed(&mut self, job: &JobId) {
+        if let Some(number) = self.number(job) {
+            self.mark_for_replication(number);
+        }
+    }
+
     /// Validates a new job's `CHECKPOINT` and `STOP_WITHIN_MS`, and adds the file set that they imply.
     pub(super) fn prepare_checkpoint(&self, submit: &Submit, options: &mut JobOptions) -> Result<(), ErrorAnswer> {
         if options.stop_grace_period().is_none() {

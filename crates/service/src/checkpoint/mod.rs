@@ -1,15 +1,21 @@
 //! Detects when a command's checkpoint is complete, and makes copies of it that can be uploaded later.
 //!
-//! While the command runs, a checkpoint counts as complete if none of its files is open for writing and nothing has
+//! The paths that the job names are its *state*. They decide when a checkpoint can be taken, which then carries all
+//! that the job has changed in its directory, as it is at that instant.
+//!
+//! While the command runs, the state counts as complete if none of its files is open for writing and nothing has
 //! changed for a short time. SIGTERM is sent at such a moment. The processes are suspended during the final check, so
 //! none can start writing in between. Anything they write afterwards counts only if they exit by themselves.
 //!
 //! Open files can be detected only on Linux and Windows. All functions block.
 
+mod copies;
+mod directory;
+mod printed;
 mod recent;
 mod validity;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -19,8 +25,12 @@ use std::time::{Duration, Instant};
 use mutirao_os::FileStamp;
 use mutirao_process::sandbox::SandboxSpec;
 use mutirao_process::tree::{ProcessTree, TreeExit, spawn_small_thread};
-use mutirao_wire::checkpoint::UnsavedOutput;
 
+pub use self::copies::{CheckpointCopy, CopiedEntry, FileVersion};
+use self::copies::{CopyTerms, KnownVersions};
+use self::directory::{DirectoryListing, JobDirectory};
+use self::printed::PrintedRecord;
+pub(crate) use self::printed::open_printed;
 pub use self::validity::CheckpointValidity;
 use super::shell::{is_terminated, signal_of};
 
@@ -28,15 +38,18 @@ use super::shell::{is_terminated, signal_of};
 /// next.
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
 
+/// How long the rest of the directory should stay unchanged, so that a checkpoint does not fall between a row that the
+/// command has appended and the state that it writes next.
+const OTHERS_QUIET_PERIOD: Duration = Duration::from_millis(200);
+
+/// After a copy has been due for this long, it no longer waits for the rest of the directory to be quiet.
+const MAX_WAIT_FOR_OTHERS: Duration = Duration::from_secs(10);
+
 /// The polling interval during a stop. It is long enough for file timestamps to advance and for a signal to arrive.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The time within which the death of a command is detected.
 const EXIT_DETECTION_TIME: Duration = Duration::from_millis(250);
-
-/// A checkpoint up to this size is copied before the command gets SIGTERM, in case the command is then killed while
-/// overwriting it.
-const MAX_BACKUP_BYTES: u64 = 64 << 20;
 
 const TERM: i32 = 15;
 
@@ -49,44 +62,27 @@ struct CheckpointEntry {
     stamp: FileStamp,
 }
 
-/// A listing of the checkpoint at one point in time. Each directory precedes its entries.
+/// A listing of the state at one point in time. Each directory precedes its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckpointSnapshot(Vec<CheckpointEntry>);
 
 impl CheckpointSnapshot {
     fn is_quiet_for(&self, time: Duration) -> bool {
-        self.0.iter().all(|entry| entry.stamp.last_change().elapsed().unwrap_or_else(|ahead| ahead.duration()) >= time)
+        self.0.iter().all(|entry| is_quiet_for(&entry.stamp, time))
     }
 
     /// Whether the snapshot contains no regular file.
     pub fn is_empty(&self) -> bool {
         !self.0.iter().any(|entry| entry.stamp.kind.is_file())
     }
+}
 
-    /// Copies the checkpoint into the directory `to`. `may_link` allows hard links, for files that are no longer
-    /// written.
-    pub fn copy(&self, to: &Path, may_link: bool) -> io::Result<()> {
-        for CheckpointEntry { name, path, stamp } in &self.0 {
-            let copy = to.join(name);
-            copy.parent().map_or(Ok(()), mutirao_os::create_scratch_dir)?;
-            if stamp.kind.is_dir() {
-                #[cfg(target_os = "linux")]
-                open_without_links(path)?;
-                fs::create_dir(copy)?;
-            } else if stamp.kind.is_symlink() {
-                #[cfg(unix)]
-                std::os::unix::fs::symlink(fs::read_link(path)?, copy)?;
-            } else if stamp.kind.is_file() && !(may_link && fs::hard_link(path, &copy).is_ok()) {
-                let mut original = open_without_links(path)?;
-                let mut copy = File::create_new(copy)?;
-                io::copy(&mut original, &mut copy)?;
-                // Some file systems store neither times nor permissions.
-                let _: io::Result<()> =
-                    copy.set_modified(stamp.modified).and(copy.set_permissions(original.metadata()?.permissions()));
-            }
-        }
-        Ok(())
-    }
+fn is_quiet_for(stamp: &FileStamp, time: Duration) -> bool {
+    stamp.last_change().elapsed().unwrap_or_else(|ahead| ahead.duration()) >= time
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Opens a path that contained no symlinks when it was listed. A sandboxed command could have inserted one since, to
@@ -113,10 +109,16 @@ fn open_without_links(path: &Path) -> io::Result<File> {
 pub struct Checkpoint {
     /// The directory of the job.
     dir: PathBuf,
-    /// The checkpoint's paths, relative to `dir`. None is inside another.
+    /// The paths of the state, relative to `dir`. None is inside another.
     paths: Vec<PathBuf>,
-    /// The directory for the backup copy made before SIGTERM.
-    backup_dir: PathBuf,
+    /// The maximum file size that the master accepts.
+    max_bytes: u64,
+    /// The directory with the copies of files, which the command cannot reach from a sandbox.
+    copies_dir: PathBuf,
+    versions: Mutex<KnownVersions>,
+    printed: Mutex<PrintedRecord>,
+    /// Held by the thread that may suspend and resume the command.
+    suspending: Mutex<()>,
     state: Mutex<CheckpointState>,
 }
 
@@ -131,10 +133,11 @@ struct CheckpointState {
     /// The last snapshot that was complete, and the last one that had a file open for writing.
     last_complete: CheckpointSnapshot,
     last_open: CheckpointSnapshot,
-    has_backup: bool,
-    /// The last snapshot copied while the command ran, and whether the backup directory holds that copy.
+    /// The newest copy that was made while the command ran, and whether that was just before the worker sent SIGTERM.
+    backup: Option<Arc<CheckpointCopy>>,
+    is_backup_final: bool,
+    /// The last snapshot copied while the command ran.
     recent: CheckpointSnapshot,
-    has_recent: bool,
     /// Whether the command's processes had SIGTERM handlers at the last check.
     handles_term: bool,
     end: Option<TreeExit>,
@@ -142,22 +145,49 @@ struct CheckpointState {
     is_denied: bool,
     /// The checkpoint paths that have never been seen to exist.
     unseen: Vec<PathBuf>,
-    /// The job's declared outputs. `other_files` lists the files that existed outside the checkpoint when the command
-    /// started.
-    outputs: Vec<PathBuf>,
-    other_files: HashMap<PathBuf, CheckpointEntry>,
-    /// The streams on which the command has printed.
-    printed: UnsavedOutput,
+    /// The arguments of [`Checkpoint::begin`].
+    ignored: HashSet<PathBuf>,
+    restored: HashMap<PathBuf, Option<String>>,
+    /// The directory as the command found it, and as it left it. `None` if it could not be listed.
+    directory: Option<Arc<JobDirectory>>,
+    at_end: Option<DirectoryListing>,
+    /// How long the latest listing of the directory took.
+    listing_time: Duration,
+}
+
+impl CheckpointState {
+    fn is_ending(&self) -> bool {
+        self.is_stopping || self.end.is_some()
+    }
+
+    /// Whether the command would resume from this state. It does not from one that is merely among its inputs.
+    fn is_worth_saving(&self, snapshot: &CheckpointSnapshot) -> bool {
+        !snapshot.is_empty() && (*snapshot != self.initial || !self.restored.is_empty())
+    }
 }
 
 impl Checkpoint {
-    pub(super) fn new(dir: PathBuf, paths: Vec<PathBuf>) -> Checkpoint {
+    /// `dir` is the job's directory, and `copies_dir` is created when it is needed.
+    pub(super) fn new(dir: PathBuf, paths: Vec<PathBuf>, copies_dir: PathBuf, max_bytes: u64) -> Checkpoint {
         let state = Mutex::new(CheckpointState { unseen: paths.clone(), ..CheckpointState::default() });
-        Checkpoint { backup_dir: dir.with_file_name("checkpoint"), dir, paths, state }
+        Checkpoint {
+            dir,
+            paths,
+            max_bytes,
+            copies_dir,
+            versions: Mutex::default(),
+            printed: Mutex::default(),
+            suspending: Mutex::default(),
+            state,
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, CheckpointState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
+    }
+
+    fn is_ending(&self) -> bool {
+        self.state().is_ending()
     }
 
     /// Lists the current contents of the checkpoint.
@@ -170,11 +200,41 @@ impl Checkpoint {
         self.state().unseen.retain(|path| self.dir.join(path).symlink_metadata().is_err());
     }
 
-    /// Records the initial contents of the checkpoint, which need not be saved again.
-    pub(super) fn begin(&self) {
+    /// Records the initial state, once the inputs are in place. `ignored` are the entries that are not the job's own.
+    /// `restored` are those that came from an earlier attempt, each file with the hash of its content.
+    pub fn begin(&self, ignored: HashSet<PathBuf>, restored: HashMap<PathBuf, Option<String>>) {
         let first = self.snapshot().unwrap_or_default();
-        self.state().recent = first.clone();
-        self.state().initial = first;
+        let mut state = self.state();
+        state.recent = first.clone();
+        state.initial = first;
+        state.ignored = ignored;
+        state.restored = restored;
+    }
+
+    /// Lists the directory just before the command starts, when it also has what the worker adds for the command, such
+    /// as the products of a setup. The entries in `also_ignored` are not the job's own either.
+    pub(crate) fn record_directory(&self, also_ignored: &[&str]) {
+        let Ok(dir) = self.dir.canonicalize() else { return };
+        let mut ignored = self.state().ignored.clone();
+        ignored.extend(also_ignored.iter().map(PathBuf::from));
+        let hashes = self.state().restored.clone();
+        let restored = hashes.keys().cloned().collect();
+        let mut directory =
+            JobDirectory { dir, state_paths: self.paths.clone(), ignored, restored, ..JobDirectory::default() };
+        let Ok(listing) = directory.list() else { return };
+        std::thread::sleep(listing.settles_in());
+        let version_of = |(name, hash): (PathBuf, Option<String>)| {
+            let entry = listing.0.get(&name)?;
+            Some((entry.path.clone(), FileVersion::new(entry, hash?.into())))
+        };
+        *locked(&self.versions) = hashes.into_iter().filter_map(version_of).collect();
+        directory.at_start = listing;
+        self.state().directory = Some(Arc::new(directory));
+    }
+
+    /// How long it takes to look for changes in the job's directory.
+    pub fn listing_time(&self) -> Duration {
+        self.state().listing_time
     }
 
     pub(super) fn on_started(&self, tree: &Arc<ProcessTree>, sandbox: Option<&SandboxSpec>) {
@@ -196,7 +256,10 @@ impl Checkpoint {
 
     pub(super) fn on_ended(&self, end: &TreeExit, is_denied: bool) {
         self.update_unseen();
+        // List the directory now, because the worker is about to remove what it has added.
+        let at_end = self.list().ok();
         let mut state = self.state();
+        state.at_end = at_end;
         state.end = Some(end.clone());
         state.is_denied = is_denied;
     }
@@ -217,35 +280,43 @@ impl Checkpoint {
         is_quiet.then_some(snapshot)
     }
 
-    /// If the running command's checkpoint is complete, calls `take` with it, or with an empty snapshot if the command
-    /// has written none. Returns the result of `take`, or `None` if the checkpoint was incomplete or changed during the
-    /// call.
+    fn are_others_quiet(&self, time: Duration) -> bool {
+        time.is_zero() || self.list().is_ok_and(|listing| listing.is_quiet_for(time))
+    }
+
+    /// Checks whether the running command's state is complete, and returns `None` if it is not. Otherwise returns a
+    /// copy, if one is due and the command has a state.
     ///
-    /// `overdue` is how long a copy has been due. The longer it is, the shorter the time for which the checkpoint must
-    /// have stayed unchanged.
-    pub fn while_complete<T>(&self, overdue: Duration, take: impl FnOnce(&CheckpointSnapshot) -> T) -> Option<T> {
+    /// `overdue` is how long a copy has been due. The longer it is, the shorter the time for which the files must have
+    /// stayed unchanged.
+    pub fn poll(&self, overdue: Duration) -> Option<io::Result<Option<Arc<CheckpointCopy>>>> {
         let tree = self.state().tree.upgrade()?;
         let handlers = Vec::from_iter(tree.members().into_iter().filter_map(handles_term));
         if !handlers.is_empty() {
             self.state().handles_term = !handlers.contains(&false);
         }
         let snapshot = self.stable_snapshot(&tree, QUIET_PERIOD.saturating_sub(overdue / 30).max(POLL_INTERVAL))?;
-        let is_new = snapshot != self.state().initial;
-        let is_saved = !overdue.is_zero();
-        let nothing = CheckpointSnapshot::default();
-        let taken = take(if is_new { &snapshot } else { &nothing });
-        self.snapshot().ok().filter(|now| *now == snapshot)?;
+        let mut copy = None;
+        let mut is_postponed = false;
+        if !overdue.is_zero() && self.state().is_worth_saving(&snapshot) {
+            let quiet = OTHERS_QUIET_PERIOD.saturating_sub(overdue / 15).max(POLL_INTERVAL);
+            if overdue >= MAX_WAIT_FOR_OTHERS || self.are_others_quiet(quiet) {
+                copy = self.copy_running(&tree, &snapshot).transpose().map(|copy| copy.map(Arc::new));
+            }
+            is_postponed = copy.is_none();
+        }
         // The files may be closed only because the process was just killed, so wait to see whether it has exited.
         tree.wait(EXIT_DETECTION_TIME);
         let mut state = self.state();
-        if state.is_stopping || state.end.is_some() || tree.has_ended() {
+        if state.is_ending() || tree.has_ended() {
             return None;
         }
-        // This version is about to be uploaded. If the local backup copy is older, mark it as invalid, so that it
-        // cannot later replace this version on the master.
-        state.has_recent &= !is_saved || snapshot == state.recent;
+        // This copy is about to be uploaded, so an older backup must not replace it on the master later.
+        if let Some(Ok(copy)) = &copy {
+            state.backup = Some(Arc::clone(copy));
+        }
         state.last_complete = snapshot;
-        Some(taken)
+        (!is_postponed).then(|| copy.transpose())
     }
 
     /// Sends SIGTERM once nothing is being written, or after half of `limit`. SIGKILL follows after `grace`, and within
@@ -260,6 +331,7 @@ impl Checkpoint {
     fn stop(&self, tree: &ProcessTree, grace: Duration, limit: Duration) {
         self.state().is_stopping = true;
         let started_at = Instant::now();
+        let _suspending = locked(&self.suspending);
         let suspend_and_check = |quiet| {
             tree.suspend(true);
             tree.wait(POLL_INTERVAL);
@@ -271,10 +343,12 @@ impl Checkpoint {
             // longer pauses.
             let quiet = QUIET_PERIOD
                 .mul_f32((limit / 4).saturating_sub(started_at.elapsed()).div_duration_f32(limit / 4 + POLL_INTERVAL));
-            if is_late || self.stable_snapshot(tree, quiet).is_some() {
+            let is_at_rest =
+                |state: CheckpointSnapshot| state.is_empty() || self.are_others_quiet(quiet.min(OTHERS_QUIET_PERIOD));
+            if is_late || self.stable_snapshot(tree, quiet).is_some_and(is_at_rest) {
                 match suspend_and_check(quiet) {
                     Some(snapshot) => {
-                        self.make_backup(snapshot);
+                        self.make_backup(tree, snapshot);
                         break;
                     }
                     None if is_late => break,
@@ -295,38 +369,45 @@ impl Checkpoint {
         tree.stop(Duration::ZERO);
     }
 
-    fn make_backup(&self, snapshot: CheckpointSnapshot) {
-        let is_small = snapshot.cost() <= MAX_BACKUP_BYTES;
+    /// Copies the files of the suspended command, in case it is then killed while it overwrites its state.
+    fn make_backup(&self, tree: &ProcessTree, snapshot: CheckpointSnapshot) {
+        let mut backup = None;
+        if self.state().is_worth_saving(&snapshot) {
+            let terms = CopyTerms { is_suspended: true, is_backup: true };
+            backup = self.copy_at_rest(tree, &snapshot, terms).ok().flatten().map(Arc::new);
+        }
         let mut state = self.state();
-        state.has_recent = false;
-        self.discard_backup();
-        state.has_backup = is_small
-            && !snapshot.is_empty()
-            && snapshot != state.initial
-            && snapshot.copy(&self.backup_dir, false).is_ok();
+        state.backup = backup;
+        state.is_backup_final = true;
         state.last_complete = snapshot;
     }
 
-    /// The newest complete checkpoint of a finished command. It is empty if the command wrote none.
-    pub fn last(&self) -> io::Result<CheckpointSnapshot> {
+    /// The newest complete checkpoint of a finished command, which outlives the job's directory. `None` if the command
+    /// has no state.
+    pub fn last(&self) -> io::Result<Option<Arc<CheckpointCopy>>> {
         let snapshot = self.snapshot()?;
-        let state = self.state();
-        let is_complete = |end: &TreeExit| {
-            let has_succeeded = !end.stopped && end.status.is_some_and(|status| status.success());
-            snapshot == state.last_complete
-                || (is_clean_exit(end, state.handles_term) && (has_succeeded || snapshot != state.last_open))
-        };
-        match &state.end {
-            _ if snapshot == state.initial && !state.has_backup => Ok(CheckpointSnapshot::default()),
-            Some(end) if is_complete(end) => Ok(snapshot),
-            _ if state.has_backup => snapshot_of(&self.backup_dir, &self.paths),
-            Some(end) if state.has_recent && end.status.is_some_and(is_terminated) => {
-                snapshot_of(&self.backup_dir, &self.paths)
+        let mut state = self.state();
+        let Some(end) = &state.end else { return Ok(None) };
+        let has_succeeded = !end.stopped && end.status.is_some_and(|status| status.success());
+        let is_complete = snapshot == state.last_complete
+            || snapshot == state.initial
+            || (is_clean_exit(end, state.handles_term) && (has_succeeded || snapshot != state.last_open));
+        let copy = match &state.backup {
+            _ if is_complete && !state.is_worth_saving(&snapshot) => return Ok(None),
+            _ if is_complete => {
+                let listing = state.at_end.take();
+                drop(state);
+                let listing = listing.ok_or_else(|| io::Error::other("the job's directory cannot be listed"))?;
+                Arc::new(self.plan_copy(&listing, &snapshot, &HashSet::new())?)
             }
-            _ => Err(io::Error::other(
-                "the checkpoint may be incomplete: the command may still have been writing it when it exited",
-            )),
-        }
+            Some(backup) if state.is_backup_final || end.status.is_some_and(is_terminated) => Arc::clone(backup),
+            _ => {
+                return Err(io::Error::other(
+                    "the checkpoint may be incomplete: the command may still have been writing it when it exited",
+                ));
+            }
+        };
+        self.detach(&copy).map(|()| Some(copy))
     }
 }
 
@@ -432,11 +513,11 @@ mod tests {
                 fs::create_dir_all(dir.join("state")).unwrap();
                 fs::write(dir.join("state/file"), "text").unwrap();
             }
-            let snapshot = snapshot_of(&job, &["state/file".into()]).unwrap();
-            snapshot.copy(&place.path().join("before"), false).unwrap();
+            let file = job.join("state/file");
+            open_without_links(&file).unwrap();
             fs::rename(job.join(swapped), job.join("aside")).unwrap();
             std::os::unix::fs::symlink(owner.join(swapped), job.join(swapped)).unwrap();
-            assert!(snapshot.copy(&place.path().join("after"), false).is_err(), "{swapped}");
+            assert!(open_without_links(&file).is_err(), "{swapped}");
         }
     }
 }

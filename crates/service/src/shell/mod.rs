@@ -56,6 +56,9 @@ pub const CONDA_INSTALLER: &str = include_str!("conda/install.sh");
 /// returns the job to its master instead of failing it.
 const SHUTDOWN_SIGNAL_DELAY: Duration = Duration::from_secs(2);
 
+const STDOUT_NOT_SAVED: &str = "mutirao: warning: an earlier release has saved this job's checkpoint, so its standard \
+    output lacks what it had printed before\n";
+
 const MISSED_INPUT: &str = "the command reads standard input, but what is piped or redirected to the client was not \
     sent; send it with `submit --input -`, let the command read a file, or add `< /dev/null` if it needs no input";
 
@@ -245,7 +248,9 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
     let command = &prepared.command;
     let sandbox = prepared.sandbox();
     let file = context.files().and_then(|files| files.input.as_ref());
-    let file = file.filter(|file| input.is_none() && !names_file(command, file));
+    // An earlier attempt may have deleted the input, or replaced it with a link that leads out of the sandbox.
+    let is_file = |file: &Path| file.symlink_metadata().is_ok_and(|found| found.is_file());
+    let file = file.filter(|file| input.is_none() && !names_file(command, file) && is_file(file));
     // A job without inputs gets an empty file in their place.
     let is_placeholder = |file: &PathBuf| file.ends_with(STDIN_FILE) && file.metadata().is_ok_and(|it| it.len() == 0);
     let lacks_input = prepared.lacks_input && input.is_none() && file.is_none_or(is_placeholder);
@@ -413,16 +418,25 @@ fn execute(
         outputs.watch_denials(sandbox, &[]);
     }
     let options = TreeOptions { awaits_background: true, ..tree_options(sandbox, outputs.context) };
-    let workspace = outputs.context.0.workspace.as_ref();
-    let checkpoint = workspace.and_then(|it| it.checkpoint.clone()).filter(|_| !outputs.is_setup);
-    checkpoint.iter().for_each(|checkpoint| checkpoint.record_other_files());
+    let workspace = if outputs.is_setup { None } else { outputs.context.0.workspace.clone() };
+    let checkpoint = workspace.as_ref().and_then(|it| it.checkpoint.clone());
+    let mut printed = None;
+    if let Some(workspace) = &workspace
+        && let Some(has_stdout) = workspace.resumes_with_stdout.get()
+    {
+        printed = crate::checkpoint::open_printed(&workspace.root)?;
+        if !has_stdout {
+            outputs.warn(STDOUT_NOT_SAVED);
+        }
+    }
+    checkpoint.iter().for_each(|checkpoint| checkpoint.record_directory(&[]));
     let streams = [stdin, Some(stdout_writer.into()), Some(stderr_writer.into())];
     let (tree, waiter) = prepared.spawn(streams, options)?;
     let tree = Arc::new(tree);
     let to_stop = Arc::clone(&tree);
     outputs.context.0.set_tree(&tree);
     outputs.context.0.allow_raise(&tree);
-    let to_protect = checkpoint.clone().inspect(|checkpoint| checkpoint.on_started(&tree, sandbox));
+    let to_protect = checkpoint.clone();
     let running = Arc::downgrade(&outputs.context.0);
     outputs.context.0.on_stop(move || {
         let limit = running.upgrade().map_or(Duration::ZERO, |running| running.time_until_kill());
@@ -431,6 +445,13 @@ fn execute(
             None => to_stop.stop(limit),
         }
     });
+    if let Some(printed) = &mut printed {
+        outputs.repeat(printed).inspect_err(|_| tree.stop(Duration::ZERO))?;
+    }
+    if let Some(checkpoint) = &checkpoint {
+        checkpoint.record_printed(printed.map(io::Take::into_inner));
+        checkpoint.on_started(&tree, sandbox);
+    }
     let end = waiter.communicate(input, [stdout, stderr], |printed| outputs.on_output(printed))?;
     checkpoint.inspect(|checkpoint| {
         checkpoint

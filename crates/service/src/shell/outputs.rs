@@ -10,7 +10,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mutirao_process::sandbox::{SandboxSpec, SandboxViolation};
 use mutirao_process::tree::TreeExit;
-use mutirao_wire::checkpoint::{INCOMPLETE, NEVER_SEEN, UnsavedOutput};
+use mutirao_wire::checkpoint::NEVER_SEEN;
 use mutirao_wire::slots::{CONFINED_METHOD, ISOLATED_METHOD, SANDBOX_DENIAL, SANDBOX_VIOLATION};
 use mutirao_wire::terminal::{DIFFERENCES, TerminalDifferences};
 use mutirao_wire::usage::ResourceUsage;
@@ -115,8 +115,10 @@ impl<'a> OutputCollector<'a> {
     pub(super) fn on_output(&mut self, printed: Option<(Stream, &[u8])>) -> Option<Instant> {
         if let Some((stream, bytes)) = printed {
             self.push(stream, bytes);
-            if let Some(checkpoint) = self.workspace().and_then(|workspace| workspace.checkpoint.as_ref()) {
-                checkpoint.on_output(stream);
+            if stream == Stream::Out
+                && let Some(checkpoint) = self.workspace().and_then(|workspace| workspace.checkpoint.as_ref())
+            {
+                checkpoint.on_printed(bytes);
             }
             self.has_unreported = self.context.attempt().is_some() && !self.is_setup;
         }
@@ -195,6 +197,16 @@ impl<'a> OutputCollector<'a> {
         }
     }
 
+    /// Prints again what earlier attempts have printed on standard output.
+    pub(super) fn repeat(&mut self, earlier: &mut impl io::Read) -> io::Result<()> {
+        let mut piece = [0; 16 << 10];
+        while let count @ 1.. = earlier.read(&mut piece)? {
+            self.push(Stream::Out, &piece[..count]);
+            self.has_unreported = true;
+        }
+        Ok(())
+    }
+
     /// Appends the worker's own warnings to standard error.
     pub(super) fn warn(&mut self, lines: &str) {
         if !lines.is_empty() {
@@ -262,7 +274,7 @@ impl<'a> OutputCollector<'a> {
             if !end.left_behind.is_empty() {
                 result["PROCESSES_STOPPED"] = end.left_behind.as_slice().into();
             }
-            self.add_checkpoint_gaps(&mut result);
+            self.add_unseen_checkpoints(&mut result);
             self.add_denial(&mut result);
             if differences != TerminalDifferences::default() {
                 result[DIFFERENCES] = json!(differences);
@@ -279,12 +291,9 @@ impl<'a> OutputCollector<'a> {
         if self.is_setup { None } else { self.context.0.workspace.as_deref() }
     }
 
-    /// Adds to a result the output that the checkpoint does not cover, and the checkpoint paths that never appeared.
-    fn add_checkpoint_gaps(&self, result: &mut Value) {
+    /// Adds to a result the checkpoint paths that never appeared.
+    fn add_unseen_checkpoints(&self, result: &mut Value) {
         let Some(workspace) = self.workspace() else { return };
-        if let Some(unsaved) = workspace.unsaved_outputs.get().filter(|unsaved| **unsaved != UnsavedOutput::default()) {
-            result[INCOMPLETE] = json!(unsaved);
-        }
         let unseen = workspace.checkpoint.as_ref().map(|checkpoint| checkpoint.never_seen()).unwrap_or_default();
         if !unseen.is_empty() {
             result[NEVER_SEEN] = unseen.iter().take(10).map(|path| path.to_string_lossy()).collect();

@@ -441,7 +441,7 @@ impl ResidentProcess {
         prepared.command.env("RESIDENT_GUEST", if is_guest { "1" } else { "0" });
         let checkpoint = checkpoint_of(context).cloned();
         if let Some(checkpoint) = &checkpoint {
-            checkpoint.record_other_files();
+            checkpoint.record_directory(&[inputs::KIT]);
             let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
             let deadline = now + context.deadline().saturating_duration_since(Instant::now());
             prepared.command.env("RESIDENT_DEADLINE_MS", deadline.as_millis().to_string());

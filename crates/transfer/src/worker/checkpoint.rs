@@ -8,17 +8,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, bounded};
-use mutirao_auth::nonce;
 use mutirao_files::link::{LinkPool, LinkRequest, TransferPeer};
 use mutirao_files::store::Folder;
-use mutirao_files::worker::Checkout;
-use mutirao_files::{KeepaliveFn, RECONNECT_TIMEOUT, listing, refused, stopped};
-use mutirao_service::checkpoint::{Checkpoint, CheckpointSnapshot, CheckpointValidity};
+use mutirao_files::{KeepaliveFn, RECONNECT_TIMEOUT, stopped};
+use mutirao_service::checkpoint::{Checkpoint, CheckpointCopy, CheckpointValidity};
 use mutirao_state_machine::{Outcome, RunId};
-use mutirao_wire::checkpoint::{NOTES_FILE, UnsavedOutput};
+use mutirao_wire::checkpoint::CheckpointNotes;
 
 use super::RunFiles;
-use super::resuming::{CheckpointNotes, WORKER_NONCE};
+use super::checkpoint_tree::CheckpointUpload;
+use super::resuming::WORKER_NONCE;
 use crate::{HOUR, TransferState, Transfers};
 
 /// The interval between saves equals the command's run time so far, clamped to these limits.
@@ -27,6 +26,9 @@ const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// How often the checkpoint is polled, and how often a run that is ending sends its master a heartbeat.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The polls are spaced so that looking through a large directory takes at most one part in this many of the time.
+const POLL_SPACING: u32 = 20;
 
 /// A run's handle for the thread that saves its checkpoint. Each channel signals by disconnecting.
 pub(super) struct SaverHandle {
@@ -74,12 +76,10 @@ impl Transfers<'_> {
             datasets: entry.workspace.datasets.get().cloned().unwrap_or_default(),
             run_files: Arc::clone(&entry.run_files),
             checkpoint,
-            earlier: entry.workspace.unsaved_outputs.get().cloned(),
-            notes: CheckpointNotes::default(),
-            scratch: self.files.scratch.clone(),
+            dir: entry.workspace.dir(),
             ended,
             count: 0,
-            saved: CheckpointSnapshot::default(),
+            saved: None,
         };
         self.files.saving += 1;
         self.spawn_blocking(
@@ -117,41 +117,43 @@ fn is_closed(channel: &Receiver<()>) -> bool {
     channel.try_recv() == Err(TryRecvError::Disconnected)
 }
 
-/// A copy of one version of the checkpoint, in a private directory.
-struct CheckpointCopy(CheckpointSnapshot, CheckpointNotes, Checkout);
+/// One version of the checkpoint.
+#[derive(Clone, Default, PartialEq)]
+struct CheckpointVersion {
+    copy: Arc<CheckpointCopy>,
+    only_for: Option<String>,
+}
 
 struct CheckpointUploader {
     run_files: Arc<RunFiles>,
     checkpoint: Arc<Checkpoint>,
     datasets: Vec<Arc<dyn mutirao_service::LocalDataset>>,
-    /// The outputs that earlier attempts did not save. `None` unless this attempt resumed from a checkpoint.
-    earlier: Option<UnsavedOutput>,
-    scratch: PathBuf,
+    /// The directory of the job.
+    dir: PathBuf,
     ended: Receiver<()>,
     /// The number of uploads started.
     count: u32,
     /// The version of the checkpoint that was last uploaded to the master.
-    saved: CheckpointSnapshot,
-    notes: CheckpointNotes,
+    saved: Option<CheckpointVersion>,
 }
 
 impl CheckpointUploader {
     fn run(mut self, copying: Sender<()>, failure: &Sender<String>) -> io::Result<()> {
         let _heartbeat = self.start_heartbeat()?;
         let unsent = self.save_periodically();
-        let last = self.last_snapshot();
-        self.checkpoint.discard_backup();
+        let last = self.last_version();
         drop(copying);
-        let (snapshot, found) = match last {
-            Ok(snapshot) => (snapshot, Ok(())),
+        let (version, found) = match last {
+            Ok(version) => (version, Ok(())),
             Err(error) => (unsent, Err(error)),
         };
         let until = Instant::now() + HOUR;
         let in_time =
             &|| if Instant::now() < until { Ok(()) } else { Err(io::Error::other("timed out after an hour")) };
-        let result = found.and(snapshot.map_or(Ok(()), |mut snapshot| self.send(&mut snapshot, in_time)));
+        let result = found.and(version.map_or(Ok(()), |version| self.send(&version, in_time)));
         let unsaved = result.as_ref().err().map(ToString::to_string);
         self.run_files.report_saving(&LinkPool::default(), false, unsaved.clone());
+        self.checkpoint.discard_copies();
         let _ = unsaved.map(|why| failure.send(why));
         result
     }
@@ -176,31 +178,31 @@ impl CheckpointUploader {
         std::thread::Builder::new().name("files".into()).spawn(heartbeat).map(|_| stop_sender)
     }
 
-    /// Saves checkpoints until the command exits. Returns the latest snapshot if its upload did not complete.
-    fn save_periodically(&mut self) -> Option<CheckpointCopy> {
+    /// Saves checkpoints until the command exits. Returns the latest version if its upload did not complete.
+    fn save_periodically(&mut self) -> Option<CheckpointVersion> {
         let begun = Instant::now();
         let ended = self.ended.clone();
         let mut due = begun + MIN_SAVE_INTERVAL;
         let mut unsent = None;
         let mut copy_at = begun;
-        while ended.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        let checkpoint = Arc::clone(&self.checkpoint);
+        let interval = || POLL_INTERVAL.max(POLL_SPACING * checkpoint.listing_time());
+        while ended.recv_timeout(interval()) == Err(RecvTimeoutError::Timeout) {
             if copy_at <= Instant::now() {
                 copy_at = self.checkpoint.refresh_backup(copy_at.elapsed()).unwrap_or(copy_at);
             }
-            let is_due = due <= Instant::now();
             // Poll even when no save is due, so that a complete checkpoint is known if the command is killed.
-            let take =
-                |version: &CheckpointSnapshot| if is_due { self.snapshot(version, None, false) } else { Ok(None) };
-            let Some(taken) = self.checkpoint.while_complete(due.elapsed(), take) else { continue };
-            let Some(snapshot) = taken.transpose() else {
+            let Some(copy) = checkpoint.poll(due.elapsed()) else { continue };
+            let Some(version) = copy.map(|copy| self.new_version(copy?, None)).transpose() else {
                 due = due.max(Instant::now());
                 continue;
             };
             let is_running = &|| if is_closed(&ended) { Err(stopped()) } else { Ok(()) };
-            match snapshot.and_then(|snapshot| self.send(unsent.insert(snapshot), is_running)) {
+            match version.and_then(|version| self.send(unsent.insert(version), is_running)) {
                 Ok(()) => unsent = None,
                 Err(_) if is_closed(&ended) => {}
                 Err(error) => {
+                    checkpoint.forget_sent();
                     log::warn!(target: crate::LOG, "cannot save a checkpoint of a job at its master; the job keeps \
                         running, and the worker will try again: {error}");
                     self.run_files.report_saving(&self.run_files.pool, true, Some(error.to_string()));
@@ -211,72 +213,47 @@ impl CheckpointUploader {
         unsent
     }
 
-    /// Copies the final checkpoint, from which the next attempt should resume. `None` if there is nothing new to
-    /// upload.
-    fn last_snapshot(&self) -> io::Result<Option<CheckpointCopy>> {
+    /// The final checkpoint, from which the next attempt should resume. `None` if there is nothing new to upload.
+    fn last_version(&self) -> io::Result<Option<CheckpointVersion>> {
         let last = self.checkpoint.last();
-        let has_better = self.saved.has_bytes() || self.earlier.is_some() && self.checkpoint.started_with_data();
-        match self.checkpoint.validity(last.as_ref().unwrap_or(&CheckpointSnapshot::default())) {
-            CheckpointValidity::Valid => self.snapshot(&last?, None, true),
+        let copy = last.as_ref().ok().cloned().flatten().unwrap_or_default();
+        let has_better = self.saved.as_ref().is_some_and(|saved| saved.copy.state.has_bytes())
+            || self.run_files.resumed().is_some() && (self.checkpoint.started_with_data() || !copy.has_new_state);
+        match self.checkpoint.validity(&copy.state) {
+            CheckpointValidity::Valid => Ok(last?.and_then(|copy| self.new_version(copy, None))),
             CheckpointValidity::Suspect if has_better => {
                 Err(io::Error::other("the command seems to have failed before it finished writing the checkpoint"))
             }
-            CheckpointValidity::Suspect => self.snapshot(&last?, Some(WORKER_NONCE.clone()), true),
-            CheckpointValidity::Invalid if self.count == 0 => Ok(None),
-            // Send an empty snapshot, so that the next attempt does not resume from the ones that were already sent.
-            CheckpointValidity::Invalid => {
-                self.copy(&CheckpointSnapshot::default(), CheckpointNotes::default(), true).map(Some)
+            CheckpointValidity::Suspect => Ok(self.new_version(copy, Some(WORKER_NONCE.clone()))),
+            // Send an empty version, so that the next attempt does not resume from the ones that were already sent.
+            CheckpointValidity::Invalid => Ok((self.count > 0).then(CheckpointVersion::default)),
+        }
+    }
+
+    /// The version that `copy` makes. `None` if the master already has it, or has a better one.
+    fn new_version(&self, copy: Arc<CheckpointCopy>, mut only_for: Option<String>) -> Option<CheckpointVersion> {
+        if self.checkpoint.has_violations() {
+            if !copy.has_new_state {
+                return None;
             }
+            only_for = Some(WORKER_NONCE.clone());
+        } else if !copy.has_new_state {
+            // The state is no more complete than it was.
+            only_for = self.run_files.resumed().and_then(|(_, notes)| notes.only_for.clone());
         }
+        let version = CheckpointVersion { copy, only_for };
+        self.saved.as_ref().map_or(version.copy.has_changes, |saved| *saved != version).then_some(version)
     }
 
-    /// Copies the checkpoint for upload. Returns `None` if it is empty or unchanged since the last save.
-    fn snapshot(
-        &self,
-        version: &CheckpointSnapshot,
-        only_for: Option<String>,
-        has_ended: bool,
-    ) -> io::Result<Option<CheckpointCopy>> {
-        if version.is_empty() || *version == self.saved && !has_ended {
-            return Ok(None);
-        }
-        let only_for = if self.checkpoint.has_violations() { Some(WORKER_NONCE.clone()) } else { only_for };
-        let notes = CheckpointNotes {
-            unkept: self.checkpoint.unsaved_outputs(self.earlier.clone().unwrap_or_default(), version),
-            only_for,
-        };
-        let is_new = *version != self.saved || notes != self.notes;
-        is_new.then(|| self.copy(version, notes, has_ended)).transpose()
-    }
-
-    fn copy(
-        &self,
-        version: &CheckpointSnapshot,
-        notes: CheckpointNotes,
-        has_ended: bool,
-    ) -> io::Result<CheckpointCopy> {
-        let copy_dir = Checkout::adopt(&self.scratch.join(nonce()));
-        mutirao_os::create_scratch_dir(&copy_dir.dir())?;
-        std::fs::write(copy_dir.dir().join(NOTES_FILE), serde_json::to_vec(&notes)?)?;
-        version.copy(&copy_dir.dir(), has_ended)?;
-        Ok(CheckpointCopy(version.clone(), notes, copy_dir))
-    }
-
-    fn send(
-        &mut self,
-        CheckpointCopy(version, notes, copy_dir): &mut CheckpointCopy,
-        proceed: KeepaliveFn<'_>,
-    ) -> io::Result<()> {
+    fn send(&mut self, version: &CheckpointVersion, proceed: KeepaliveFn<'_>) -> io::Result<()> {
+        let CheckpointVersion { copy, only_for } = version;
         // The next attempt must not resume from results computed with a modified dataset.
         self.datasets.iter().try_for_each(|dataset| dataset.check())?;
-        let mut files = copy_dir.outputs(self.run_files.instructions.max_bytes)?;
-        let unfit =
-            |name| format!("{name:?} links outside the job's directory, or exceeds the master's --max-file-bytes");
-        if let Some(why) = files.refusals.pop().or(files.left_behind.pop().map(unfit)) {
-            return Err(refused(why));
-        }
-        let folder =
-            Folder { roots: vec![listing::write(&files.tree, &mut files.local.listings)], ..Folder::default() };
+        let unkept = self.run_files.resumed().map(|(_, notes)| notes.unkept.clone()).unwrap_or_default();
+        let notes = CheckpointNotes { unkept, only_for: only_for.clone(), ..CheckpointNotes::default() };
+        let mut upload = CheckpointUpload::new(&self.run_files, &self.dir, copy, notes, proceed)?;
+        let folder = Folder { roots: vec![upload.root], ..Folder::default() };
+        let same_state = self.saved.as_ref().map_or(!copy.has_new_state, |saved| saved.copy.state == copy.state);
         self.count += 1;
         let progress_at = Cell::new(Instant::now());
         let progress = &|_| progress_at.set(Instant::now());
@@ -290,10 +267,11 @@ impl CheckpointUploader {
         // Use a separate link, so that the checkpoint does not wait behind other transfers.
         let pool = &LinkPool::default();
         self.run_files.with_peer(|peer| {
-            let template = LinkRequest { saving: Some(true), checkpoint: Some(self.count), ..peer.template.clone() };
+            let template =
+                LinkRequest { saving: Some(true), checkpoint: Some(self.count), same_state, ..peer.template.clone() };
             let peer = TransferPeer { pool, template, keepalive, progress, ..peer };
-            if version.is_empty()
-                && let Some(root) = self.run_files.first_checkpoint.get()
+            if copy.state.is_empty()
+                && let Some((root, _)) = self.run_files.resumed()
             {
                 let first = Folder { roots: vec![*root], ..Folder::default() };
                 // An empty version withdraws this attempt's checkpoints, so upload the one from which it started. If
@@ -303,10 +281,10 @@ impl CheckpointUploader {
                     return Ok(());
                 }
             }
-            peer.put(vec![folder], &[], &mut &files.local, &|_| {})
+            peer.put(vec![folder], &[], &mut upload, &|_| {})
         })?;
-        self.saved = version.clone();
-        self.notes = notes.clone();
+        copy.on_sent();
+        self.saved = Some(version.clone());
         Ok(())
     }
 }

@@ -23,7 +23,8 @@ use mutirao_wire::Json;
 use mutirao_wire::files::{FolderListing, PARAMS_FILE, PARAMS_MARK, STDIN_FILE};
 
 use super::outputs::ExpectedOutput;
-use super::{RunFiles, resuming, setups};
+use super::resuming::{self, SavedCheckpoint};
+use super::{RunFiles, setups};
 use crate::SharedFiles;
 
 /// The largest parameter file that is read into memory. For a larger one, the service gets only the path.
@@ -131,31 +132,6 @@ impl RunInputs {
         *self.fetched_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
         Ok(())
     }
-
-    /// Fetches a checkpoint's files, and returns these inputs with the checkpoint's paths replaced by them.
-    fn with_checkpoint(
-        &self,
-        RunFiles { shared, scope, checkpoints, .. }: &RunFiles,
-        peer: &TransferPeer<'_>,
-        saved: &Tree,
-        pin: &ObjectPin,
-    ) -> io::Result<Arc<RunInputs>> {
-        let mut tree = self.tree.merged().into_owned();
-        for path in checkpoints {
-            tree.remove(path);
-        }
-        for (name, node) in saved.iter() {
-            tree.insert(name.clone(), node.clone())?;
-        }
-        let inputs = RunInputs::plain(tree);
-        peer.fetch(&shared.store, *scope, &inputs.objects, pin)?;
-        Ok(Arc::new(RunInputs {
-            datasets: self.datasets.clone(),
-            input: self.input.clone(),
-            has_params_file: self.has_params_file,
-            ..inputs
-        }))
-    }
 }
 
 /// A run's directory with all inputs in place.
@@ -177,7 +153,7 @@ pub(super) fn prepare(
     let outputs = &Vec::from_iter(nested.map(|it| it.name.clone()).chain(run_files.checkpoints.clone()));
     let setup = workspace.setups.as_ref().and_then(|access| access.spec.setup.as_ref());
     let mut for_setup = None;
-    let (inputs, mut checkout) = run_files.with_peer(|peer| {
+    let (inputs, mut checkout, roots) = run_files.with_peer(|peer| {
         let peer = TransferPeer { waits_for_space: true, ..peer };
         let roots = roots_of(run_files, &peer)?;
         let peer = TransferPeer { waits_for_space: false, ..peer };
@@ -188,23 +164,13 @@ pub(super) fn prepare(
             let fetch = |roots| fetch(run_files, &peer, roots, false, &pin);
             for_setup = Some((fetch(&roots)?, fetch(&common)?, pin));
         }
-        let saved =
-            roots.checkpoint.map(|saved| resuming::read_checkpoint(run_files, &peer, saved, outputs)).transpose()?;
-        let Some((saved, unsaved)) = saved.flatten() else {
-            let is_first_try = Cell::new(true);
-            return check_out(&run_files.shared, root, outputs, peer.keepalive, |pin| {
-                fetch(run_files, &peer, &roots, is_first_try.replace(false), pin)
-            });
-        };
-        let resume = |pin: &ObjectPin| {
-            fetch(run_files, &peer, &roots, false, pin)?.with_checkpoint(run_files, &peer, &saved, pin)
-        };
-        let (inputs, mut checkout) = check_out(&run_files.shared, root, outputs, peer.keepalive, resume)?;
-        // Restored files count as outputs, so that a job's outputs do not depend on which attempt wrote them.
-        run_files.checkpoints.iter().for_each(|path| checkout.count_as_output(path));
-        workspace.unsaved_outputs.get_or_init(|| unsaved);
-        Ok((inputs, checkout))
+        let is_first_try = Cell::new(true);
+        let (inputs, checkout) = check_out(&run_files.shared, root, outputs, peer.keepalive, |pin| {
+            fetch(run_files, &peer, &roots, is_first_try.replace(false), pin)
+        })?;
+        Ok((inputs, checkout, roots))
     })?;
+    let saved = SavedCheckpoint::read(run_files, &roots, &inputs.tree, expected, &checkout.dir())?;
     checkout.protect_read_only(super::outputs::is_merged(expected))?;
     if super::outputs::may_edit_inputs(expected, &checkout) {
         checkout.detect_replacements()?;
@@ -236,17 +202,22 @@ pub(super) fn prepare(
     }
     if let Some((access, setup)) = workspace.setups.as_ref().zip(setup) {
         let (all, common) = for_setup.as_ref().map_or((&inputs, &inputs), |(all, common, _)| (all, common));
-        let mut setup_files =
-            setups::setup_inputs(run_files, workspace, setup, &all.tree.merged(), &common.tree.merged())?;
+        let mut setup_files = setups::setup_inputs(
+            run_files,
+            workspace,
+            setup,
+            &all.tree.merged(),
+            &common.tree.merged(),
+            saved.as_ref(),
+        )?;
         super::datasets::add_to_setup(setup, &inputs.datasets, workspace, &mut setup_files);
         setup_files.outputs = setups::to_paths(outputs);
         setup_files.stdin.clone_from(&input);
         access.job_files.get_or_init(|| setup_files);
     }
-    if let Some(checkpoint) = &workspace.checkpoint {
-        checkpoint.set_outputs(setups::to_paths(expected.iter().map(|output| &output.name)));
-    }
     workspace.set_inputs(input.as_deref());
+    // This comes last, so that the changes of earlier attempts look like those of this one.
+    resuming::resume(run_files, workspace, &checkout, &inputs.tree, saved)?;
     // Watch whether the run opens its dependencies' outputs in the directory `after`. That tells nothing if the setup
     // gets them too, because the setup reads its own copies and may have run earlier.
     let setup_files = workspace.setups.as_ref().and_then(|access| access.job_files.get());

@@ -3,6 +3,7 @@
 
 mod cache;
 mod checkpoint;
+mod checkpoint_tree;
 mod datasets;
 mod forwarder;
 mod inputs;
@@ -62,8 +63,8 @@ struct RunFiles {
     is_command: bool,
     /// The paths of the checkpoint in the directory of the run.
     checkpoints: Vec<TreePath>,
-    /// The root of the checkpoint that the attempt was given to resume from.
-    first_checkpoint: OnceLock<mutirao_files::Object>,
+    /// What the attempt has started from, if its job has a checkpoint.
+    origin: OnceLock<resuming::AttemptOrigin>,
     /// The worker's own master, which also relays the files of a guest job.
     master: Address,
     tls: Option<Certificates>,
@@ -307,7 +308,7 @@ impl Transfers<'_> {
             instructions: Arc::clone(instructions),
             is_command,
             checkpoints: Vec::new(),
-            first_checkpoint: OnceLock::new(),
+            origin: OnceLock::new(),
             master,
             stop,
             wait: slow_start::StartWait::default(),

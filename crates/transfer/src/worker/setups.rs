@@ -11,28 +11,31 @@ use mutirao_service::setup::SetupJobFiles;
 use mutirao_wire::setup::SetupSpec;
 
 use super::RunFiles;
+use super::resuming::SavedCheckpoint;
 
 pub(super) fn to_paths<'n, Paths: FromIterator<PathBuf>>(names: impl IntoIterator<Item = &'n TreePath>) -> Paths {
     names.into_iter().filter_map(|name| name.to_path().ok()).collect()
 }
 
 /// Selects the inputs of a setup. `all` is the job's inputs without its checkpoint, and `common` the inputs that all
-/// jobs share. Call this when the job's directory is complete.
+/// jobs share. `saved` is the checkpoint from which the job resumes.
 pub(super) fn setup_inputs(
     run_files: &RunFiles,
     workspace: &Workspace,
     setup: &SetupSpec,
     all: &Tree,
     common: &Tree,
+    saved: Option<&SavedCheckpoint>,
 ) -> io::Result<SetupJobFiles> {
     let tree = select_tree(setup, all, common, &run_files.datasets)?;
     let own = all.files().map(|(name, _)| name).filter(|name| common.get(name).or(tree.get(name)).is_none());
     let paths = to_paths(tree.iter().map(|(name, _)| name));
     let mut setup_files =
         SetupJobFiles { paths, digest: tree.digest(), own: to_paths(own), ..SetupJobFiles::default() };
-    if workspace.unsaved_outputs.get().is_some() {
-        setup_files.own.extend(to_paths::<Vec<_>>(&run_files.checkpoints));
-        if run_files.checkpoints.iter().any(|path| tree.get(path).is_some()) {
+    if let Some(saved) = saved {
+        let changed = Vec::from_iter(saved.changes.paths().chain(&run_files.checkpoints));
+        setup_files.own.extend(to_paths::<Vec<_>>(changed.iter().copied()));
+        if changed.iter().any(|path| tree.get(path).is_some()) {
             let shared = &run_files.shared;
             let checkout =
                 shared.spares.check_out(&tree.into(), &[], &shared.store, &workspace.root.join("unpacked"), &|| {

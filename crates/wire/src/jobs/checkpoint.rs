@@ -1,6 +1,7 @@
 //! The job options `CHECKPOINT` (the state that a command saves for its next attempt) and `STOP_WITHIN_MS` (its grace
 //! period after SIGTERM), and the names under which checkpoints are stored.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -12,40 +13,60 @@ use crate::{JobId, JobOptions};
 /// The metadata file in a saved checkpoint, for the next worker. It is not one of the job's own files.
 pub const NOTES_FILE: &str = ".mutirao-checkpoint";
 
+/// The file beside a job's directory that has the job's standard output so far. A checkpoint carries it.
+pub const PRINTED_FILE: &str = ".mutirao-stdout";
+
+/// The maximum size of [`NOTES_FILE`].
+pub const MAX_NOTES_BYTES: u64 = 32 << 20;
+
+/// The content of [`NOTES_FILE`]: what a checkpoint's tree of files cannot express. Paths are escaped as in a listing.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
+pub struct CheckpointNotes {
+    /// The paths that the job names as its checkpoint. Empty if the checkpoint has nothing but those.
+    pub paths: Vec<String>,
+    /// The entries that the job has deleted.
+    pub deleted: BTreeSet<String>,
+    /// The inputs that the job has replaced with new files or directories, instead of writing into them.
+    pub replaced: BTreeSet<String>,
+    /// The symlinks that a tree cannot hold, each with its target.
+    pub links: BTreeMap<String, LinkTarget>,
+    /// A digest of each input that the job has changed or deleted, as the job was given it.
+    pub inputs: BTreeMap<String, String>,
+    pub unkept: UnsavedOutput,
+    /// If the checkpoint may be incomplete, a random id of the worker process that made it. Only that process resumes
+    /// from it; any other starts from scratch.
+    pub only_for: Option<String>,
+}
+
+/// The target of a symlink in [`CheckpointNotes`].
+#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum LinkTarget {
+    /// This very text.
+    Text(String),
+    /// The absolute path of this entry of the job's directory, which is elsewhere in each attempt.
+    Own(String),
+}
+
 /// The folder prefix for a checkpoint copied from a replaced job into the file set of its replacement. That set is
 /// never shared with other jobs.
 pub const INHERITED: &str = "inherited_checkpoint-";
 
-/// The key in a result that holds the [`UnsavedOutput`] of earlier attempts.
-pub const INCOMPLETE: &str = "INCOMPLETE";
-
 /// The key in a result that lists the checkpoint paths that the command never created.
 pub const NEVER_SEEN: &str = "CHECKPOINTS_NOT_SEEN";
 
-/// Output that earlier attempts wrote outside their checkpoint, and that the next attempt therefore lacks.
+/// What a job had written that its checkpoint lacks, because an earlier release has saved it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
 pub struct UnsavedOutput {
     pub stdout: bool,
-    pub stderr: bool,
     /// Paths relative to the job's directory.
+    #[serde(skip_serializing)]
     pub files: Vec<String>,
     /// Whether `files` was truncated.
+    #[serde(skip_serializing)]
     pub has_more: bool,
-}
-
-impl UnsavedOutput {
-    /// Adds a path, or sets `has_more` if the list would take too much space in a result.
-    pub fn add(&mut self, path: String) {
-        if self.files.contains(&path) {
-            return;
-        }
-        if self.files.len() < 20 && self.files.concat().len() + path.len() <= 1024 {
-            self.files.push(path);
-        } else {
-            self.has_more = true;
-        }
-    }
 }
 
 /// The default grace period after SIGTERM for a command with a checkpoint.

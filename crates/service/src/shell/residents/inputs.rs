@@ -9,7 +9,7 @@ use std::{fs, io};
 use super::{ResidentJob, ResidentProcess, checkpoint_of};
 
 /// The directory of a job with a project that is only for its resident process. It is moved out of the project.
-const KIT: &str = ".mutirao-kit";
+pub(super) const KIT: &str = ".mutirao-kit";
 
 /// Where a process with this scratch directory finds its job's [`KIT`].
 pub(super) fn kit_in(scratch: &Path) -> PathBuf {
