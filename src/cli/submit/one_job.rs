@@ -72,9 +72,11 @@ pub(super) fn submit(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Cl
         return Ok(report());
     }
     let mut master = transaction.prepare_single(plan, job, &mut draft)?;
-    // A preempted job continues from its checkpoint, so the output of each attempt continues that of the one before.
-    let is_resumed = draft.options.preemptible && draft.options.checkpoint.is_some();
-    let following = if draft.options.retry_on_exit || is_resumed { Following::EveryAttempt } else { Following::NewJob };
+    let following = match (draft.options.retry_on_exit, &draft.options.checkpoint) {
+        (true, None) => Following::EveryAttempt,
+        (true, Some(_)) => Following::ResumingAttempts,
+        (false, _) => Following::NewJob,
+    };
     let mut printed = OutputWriter::to_standard_streams(following);
     handle_interrupts(args, &draft, &master, target)?;
     let outcome = send(args, &draft, &|id| transaction.on_single_accepted(id, job), &mut master, &mut printed);
