@@ -166,9 +166,7 @@ impl LinkUpload {
         grant: &mut WriteGrant,
         link: &mut TransferLink,
     ) -> io::Result<LinkAnswer> {
-        if grant.is_newest {
-            grant.folders.iter_mut().try_for_each(|folder| shared.store.promote_checkpoint(folder))?;
-        }
+        grant.folders.iter_mut().try_for_each(|folder| shared.store.promote_checkpoint(folder, grant.is_newest))?;
         if let Some(set) = grant.hold.as_ref().filter(|set| self.held.as_ref() != Some(set)) {
             shared.sets.hold(set, true)?;
             self.held = Some(set.clone());

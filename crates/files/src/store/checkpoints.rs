@@ -37,16 +37,19 @@ impl StoreIndex {
 }
 
 impl ObjectStore {
-    /// Renames a new checkpoint, if necessary, so that it sorts after all stored ones. Names are ordered by attempt
-    /// number, so this is needed when an attempt that was presumed lost continues after a later attempt has saved a
-    /// checkpoint.
-    pub fn promote_checkpoint(&self, new: &mut Folder) -> io::Result<()> {
+    /// Renames a new checkpoint to sort after all stored ones, if it `is_newest` or another one has its name.
+    ///
+    /// Names are ordered by attempt number, but an attempt that was presumed lost may continue after a later one has
+    /// saved a checkpoint. And two masters that take over each other's jobs give the same numbers to different attempts.
+    pub fn promote_checkpoint(&self, new: &mut Folder, is_newest: bool) -> io::Result<()> {
         let Some((series, own)) = rank_of(&new.folder) else { return Ok(()) };
         let stored = self.index()?.series(&new.set, series);
-        if let Some((_, (attempt, number))) = stored.first().and_then(|newest| rank_of(&newest.folder))
-            && (attempt, number) > own
-        {
-            new.folder = format!("{series}{attempt}-{}", number.saturating_add(1));
+        let Some(newest) = stored.first() else { return Ok(()) };
+        let Some((_, (attempt, number))) = rank_of(&newest.folder) else { return Ok(()) };
+        let is_taken = stored.iter().any(|other| other.folder == new.folder && other.roots != new.roots);
+        if is_taken || is_newest && (attempt, number) > own {
+            let number = number.saturating_add(u32::from(newest.roots != new.roots));
+            new.folder = format!("{series}{attempt}-{number}");
         }
         Ok(())
     }
@@ -129,6 +132,19 @@ mod tests {
         store.trim(0).unwrap();
         assert_eq!(ranks(&store), [(10, 10), (10, 9)]);
         assert!(disk.bytes() < 5 * LARGE_BYTES);
+    }
+
+    #[test]
+    fn a_checkpoint_whose_name_another_master_has_used_gets_the_next_one() {
+        let store = MemoryDisk::default().store(u64::MAX);
+        save(&store, 2, 1, 2 * LARGE_BYTES);
+        for _ in 0..2 {
+            let mut folder =
+                Folder { set: "live".into(), folder: folder_of(&job(), 2, 1), roots: vec![Object::of(b"")] };
+            store.promote_checkpoint(&mut folder, false).unwrap();
+            store.writer(AccessScope::of("masters"), &store.pin().unwrap()).record(&[folder]).unwrap();
+            assert_eq!(ranks(&store), [(2, 2), (2, 1)]);
+        }
     }
 
     #[test]
