@@ -62,6 +62,7 @@ mod node;
 mod processes;
 #[cfg(unix)]
 mod project;
+mod project_git;
 mod protocol;
 mod proxy;
 mod slurm;

@@ -33,10 +33,25 @@ const CACHES: [&str; 6] =
 /// The cache files inside `.git`. The other files there count as inputs, because a job may read the current commit.
 const GIT_CACHES: [&str; 2] = ["index", "FETCH_HEAD"];
 
+/// The directories inside `.git` that even `git status` may write: Git LFS stores each edited file that it hashes.
+const GIT_CACHE_DIRECTORIES: [&str; 2] = ["lfs", "fsmonitor--daemon"];
+
 /// Whether this relative path is a tool's cache, or inside one.
 pub fn is_cache(path: &Path) -> bool {
     let has = |name: &str| path.iter().any(|part| part == name);
-    CACHES.into_iter().any(has) || (has(".git") && GIT_CACHES.iter().any(|name| path.ends_with(name)))
+    let in_git = || path.iter().skip_while(|part| *part != ".git").skip(1);
+    let is_git_cache = || {
+        in_git().any(|part| GIT_CACHE_DIRECTORIES.iter().any(|name| part == *name))
+            || in_git().last().is_some_and(|last| {
+                GIT_CACHES.iter().any(|name| last == *name) || last.as_encoded_bytes().starts_with(b"sharedindex.")
+            })
+    };
+    // A branch or a submodule may have the name of a cache.
+    let is_users_name = || {
+        in_git().any(|part| part == "refs")
+            || in_git().zip(in_git().skip(1)).any(|it| it.0 == "modules" && it.1 == "lfs")
+    };
+    CACHES.into_iter().any(has) || (is_git_cache() && !is_users_name())
 }
 
 /// Whether this is the file name of one of the client's partial downloads.
@@ -94,6 +109,16 @@ pub fn outermost(name: &TreePath, mut predicate: impl FnMut(&TreePath) -> bool) 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_git_writes_while_it_only_reads_is_a_cache() {
+        for path in [".git/index", ".git/lfs/objects/ab", "a/.git/common/lfs/tmp/1", ".git/modules/m/sharedindex.0f"] {
+            assert!(is_cache(Path::new(path)), "{path}");
+        }
+        for path in ["lfs/a", "index", ".git/refs/heads/index", ".git/logs/refs/heads/lfs", ".git/modules/lfs/HEAD"] {
+            assert!(!is_cache(Path::new(path)), "{path}");
+        }
+    }
 
     #[test]
     fn only_names_generated_by_the_client_are_bookkeeping() {

@@ -1,13 +1,15 @@
 //! Finds and hashes the files that a user has specified as inputs, before they are uploaded.
 //!
 //! A relative symlink that points inside its input is preserved. Any other symlink is followed, because its target will
-//! not exist on the worker. An entry that cannot be uploaded causes an error that names its path.
+//! not exist on the worker. An entry that cannot be uploaded causes an error that names its path. A Git repository
+//! is made self-contained.
 
 mod credentials;
 mod exclusions;
 mod git;
 mod hash_cache;
 mod privacy;
+mod repository;
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Seek};
@@ -20,6 +22,8 @@ use exclusions::IgnoreRules;
 pub use exclusions::{Exclusions, IGNORE_FILE, PathPatterns, is_ignore_file, literal_pattern};
 use hash_cache::HashCache;
 pub use privacy::{InputPrivacy, Privacy, PrivateFile, Withheld};
+use repository::WalkedEntry;
+pub use repository::{Relocation, repository_directories};
 
 use mutirao_os::{FileStamp, current_entry, current_metadata};
 
@@ -43,11 +47,13 @@ pub struct InputScan {
     pub skipped_credentials: Vec<PathBuf>,
     /// The package environments that were found in a [project](Exclusions::project) and skipped.
     pub skipped_environments: Vec<PathBuf>,
+    pub relocations: Vec<Relocation>,
 }
 
 /// Walks the directory tree of one input.
 struct InputWalker<'a> {
     scan: &'a mut InputScan,
+    input: &'a Path,
     hashes: HashCache,
     ignore_rules: IgnoreRules<'a>,
 }
@@ -72,8 +78,14 @@ impl InputScan {
         }
         let hashes = HashCache::open(self.hash_cache_dir.as_deref(), path, &metadata);
         let ignore_rules = IgnoreRules::new(exclusions, base, typed, metadata.is_dir())?;
-        let mut walker = InputWalker { scan: self, hashes, ignore_rules };
-        walker.add(name, path, &TreePath::default(), &metadata, 0)?;
+        let mut walker = InputWalker { scan: self, input: path, hashes, ignore_rules };
+        let within = &TreePath::default();
+        if name.is_empty() {
+            walker.add_terminal_repository(path)?;
+        }
+        if !walker.add_git_entry(WalkedEntry { name: &name, path, within, depth: 0 })? {
+            walker.add(name, path, within, &metadata, 0)?;
+        }
         walker.hashes.save();
         Ok(())
     }
@@ -175,7 +187,7 @@ impl InputWalker<'_> {
         if self.scan.added_separately.contains(&name) {
             return Ok(());
         }
-        if self.skips_credential(path, found) {
+        if self.skips_credential(path, found) || self.add_git_entry(WalkedEntry { name: &name, path, within, depth })? {
             return Ok(());
         }
         let project = self.ignore_rules.project();

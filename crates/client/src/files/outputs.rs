@@ -484,12 +484,12 @@ pub(super) fn has_case_clash(dir: &Path, name: &TreePath) -> bool {
     dir.join(&relative).is_file() && !relative.ancestors().take(name.depth()).all(is_listed)
 }
 
-/// Whether an output's name points into the user's own `.git` directory in `dir`, as opposed to one that was saved as
+/// Whether an output's name points into the user's own `.git` in `dir`, as opposed to one that was saved as
 /// an output.
 fn is_in_users_repository(dir: &Path, name: &TreePath, saved: &SavedOutputs) -> bool {
     let is_in_a_git = |name: &TreePath| name.to_path().is_ok_and(|path| is_in_git(&path));
     let git = is_in_a_git(name).then(|| outermost(name, is_in_a_git)?.to_path().ok()).flatten();
-    git.is_some_and(|git| dir.join(&git).is_dir() && !saved.has_created(&dir.join(git)))
+    git.is_some_and(|git| dir.join(&git).exists() && !saved.has_created(&dir.join(git)))
 }
 
 /// Creates a directory or symlink, or clears the path for a file. Returns the path below `dir`, which must be canonical.

@@ -2,6 +2,7 @@
 //! named. [`InputPrivacy`] says which files are private.
 
 use std::collections::{HashMap, HashSet};
+use std::path::Path;
 
 use mutirao_files::scan::{InputPrivacy, PrivateFile};
 use mutirao_wire::conda::BUNDLE;
@@ -24,7 +25,7 @@ impl InputFiles {
             for (name, _) in self.scan.tree.files() {
                 let Some((input, within)) = self.source_of(name) else { continue };
                 if !self.named.contains_key(name) && name.first().top_level_name() != Some(BUNDLE) {
-                    let judge = judges.entry(input).or_insert_with(|| InputPrivacy::new(&self.base, input));
+                    let judge = judges.entry(input).or_insert_with(|| self.privacy_of(input));
                     found.extend(judge.judge(&within));
                 }
             }
@@ -36,6 +37,16 @@ impl InputFiles {
             }
             found
         })
+    }
+
+    fn privacy_of(&self, input: &Path) -> InputPrivacy {
+        let mut privacy = InputPrivacy::new(&self.base, input);
+        for relocation in &self.scan.relocations {
+            if let Some((_, within)) = self.source_of(&relocation.name).filter(|(source, _)| *source == input) {
+                privacy.relocate(within, relocation);
+            }
+        }
+        privacy
     }
 }
 

@@ -65,7 +65,8 @@ pub(super) fn has_credential_name(path: &Path) -> bool {
 
 /// What the content of the regular file at `path` shows it to be, whatever it is called. A file that cannot be read
 /// counts as a credential.
-pub(super) fn private_content(path: &Path) -> Option<Withheld> {
+/// `is_sent_in_git` means that jobs find it inside a `.git`, whatever its own path is.
+pub(super) fn private_content(path: &Path, is_sent_in_git: bool) -> Option<Withheld> {
     let Ok(start) = searched_part(path) else { return Some(Withheld::Credential) };
     if is_backup(&start, path) {
         return Some(Withheld::Backup);
@@ -75,7 +76,7 @@ pub(super) fn private_content(path: &Path) -> Option<Withheld> {
         Some(Withheld::Credential)
     } else if contains_invitation(&text) {
         Some(Withheld::Invitation)
-    } else if has_git_password(path, &text) {
+    } else if has_git_password(path, &text, is_sent_in_git) {
         Some(Withheld::GitPassword)
     } else {
         None
@@ -151,10 +152,10 @@ fn is_git_configuration(path: &Path) -> bool {
 }
 
 /// Whether this is a file of Git with a password or a token. Its logs repeat the URLs that were typed.
-fn has_git_password(path: &Path, text: &[u8]) -> bool {
+fn has_git_password(path: &Path, text: &[u8], is_sent_in_git: bool) -> bool {
     let is_in = |name: &str| path.iter().any(|part| part == name);
     let is_configuration = is_git_configuration(path);
-    let is_searched = is_configuration || is_in(".git") && !is_in("hooks") && !is_in("objects");
+    let is_searched = is_configuration || !is_in("hooks") && !is_in("objects") && (is_in(".git") || is_sent_in_git);
     if !is_searched {
         return false;
     }

@@ -4,7 +4,7 @@
 //!
 //! | for | a file stays if it | asked through |
 //! |---|---|---|
-//! | the files in a project or directory that the user has named | is *private*, which the first five [`Withheld`] reasons describe | [`InputPrivacy`] |
+//! | the files in a project or directory that the user has named | is *private*, which the first six [`Withheld`] reasons describe | [`InputPrivacy`] |
 //! | files that were chosen for the user: editable packages, the modules of Python calls, and the undeclared files of Snakemake steps | has any [`Withheld`] reason | [`Privacy`] |
 //!
 //! A line `!NAME` without wildcards in a `.mutiraoignore` of the project names a file, and so lifts every reason.
@@ -21,7 +21,7 @@ use serde::Serialize;
 
 use super::credentials::{has_credential_name, is_credential, private_content};
 use super::git::{GitIgnores, lines_of};
-use super::{IGNORE_FILE, literal_pattern};
+use super::{IGNORE_FILE, Relocation, literal_pattern};
 use crate::TreePath;
 use crate::project::{is_cache, nearest_root};
 
@@ -50,6 +50,8 @@ pub enum Withheld {
     GitPassword,
     /// It is less readable than the files around it.
     Restricted,
+    /// It is a repository of Git that the project only borrows from or points to.
+    ForeignRepository,
     /// It is outside the project, usually behind a link.
     Outside,
     /// `.mutiraoignore` lists it.
@@ -67,6 +69,7 @@ impl Withheld {
             Withheld::Invitation => "holds an invitation",
             Withheld::GitPassword => "holds a password for Git",
             Withheld::Restricted => "is less readable than the files around it",
+            Withheld::ForeignRepository => "is part of a Git repository outside the project",
             Withheld::Outside => "is behind a link out of the project",
             Withheld::Excluded => "is listed in .mutiraoignore",
             Withheld::GitIgnored => "is ignored by Git",
@@ -146,7 +149,7 @@ impl Privacy {
         match path.metadata() {
             Ok(found) if found.is_dir() => reasons.extend(is_credential(path, &found).then_some(Withheld::Credential)),
             _ if has_credential_name(within) => _ = reasons.insert(Withheld::Credential),
-            Ok(found) if found.is_file() => reasons.extend(private_content(path)),
+            Ok(found) if found.is_file() => reasons.extend(private_content(path, false)),
             _ => {}
         }
         let mut named = None;
@@ -231,6 +234,8 @@ pub struct InputPrivacy {
     /// The input as its jobs know it. A name such as `.aws` concerns all its files.
     name: PathBuf,
     directories: HashMap<PathBuf, InputDirectory>,
+    /// By path in the input, the canonical path of each [`Relocation`], and whether it is foreign.
+    relocated: HashMap<PathBuf, (PathBuf, bool)>,
 }
 
 /// What a directory of an input means for its entries.
@@ -238,6 +243,10 @@ pub struct InputPrivacy {
 struct InputDirectory {
     /// Its canonical path.
     real: PathBuf,
+    /// Whether it is at or below a [`Relocation`], so that its path in the input does not exist.
+    is_relocated: bool,
+    /// The outermost foreign [`Relocation`] at or above it that was not named: its path in the input, and its real one.
+    foreign: Option<(PathBuf, PathBuf)>,
     /// The outermost directory that is less readable than the files around it, unless that is the input or was named.
     restricted: Option<PathBuf>,
     /// How far up its files are compared with others: to the innermost directory that a `.mutiraoignore` names, or else
@@ -258,36 +267,46 @@ impl InputPrivacy {
         let privacy = Privacy::new(&Path::new(".").join(if inside.is_some() { base } else { input }));
         let input = privacy.base.join(inside.as_deref().unwrap_or(Path::new("")));
         let name = inside.unwrap_or_else(|| privacy.base.file_name().unwrap_or_default().into());
-        InputPrivacy { privacy, input, name, directories: HashMap::new() }
+        InputPrivacy { privacy, input, name, directories: HashMap::new(), relocated: HashMap::new() }
+    }
+
+    /// Says that the directory at `within` is sent from elsewhere. Call it before any file is judged.
+    pub fn relocate(&mut self, within: PathBuf, relocation: &Relocation) {
+        self.relocated.insert(within, (relocation.real.clone(), relocation.is_foreign));
     }
 
     /// Judges the file at `within`, which starts at the input. Links are followed.
     pub fn judge(&mut self, within: &Path) -> Option<PrivateFile> {
         let path = self.input.join(within);
         let dir = self.directory(within.parent()?);
-        let real = real_entry(&dir.real, &path)?;
+        let on_disk = if dir.is_relocated { dir.real.join(within.file_name()?) } else { path.clone() };
+        let real = real_entry(&dir.real, &on_disk)?;
         let is_cache = dir.is_cache || is_cache(within);
         let has_own_name = if dir.has_credential_name {
             has_credential_name(&self.name.join(within))
         } else {
             has_credential_name(within.file_name()?.as_ref())
         };
-        let has_name = has_own_name || real != path && has_credential_name(self.name_of_target(&real));
+        let has_name = has_own_name || real != on_disk && has_credential_name(self.name_of_target(&real));
         let is_restricted = || self.is_restricted(&path, &real, &dir.top);
         let own = if has_name && !dir.has_derived_names {
             Some(Withheld::Credential)
         } else {
-            private_content(&real).or_else(|| (!is_cache && is_restricted()).then_some(Withheld::Restricted))
+            private_content(&real, dir.is_relocated)
+                .or_else(|| (!is_cache && is_restricted()).then_some(Withheld::Restricted))
         };
-        let (found, reason) = match (own, dir.restricted) {
-            (None | Some(Withheld::Restricted), Some(restricted)) if !is_cache => (restricted, Withheld::Restricted),
-            (own, _) => (path.clone(), own?),
+        let (found, shown, reason) = match (own, dir.restricted, dir.foreign) {
+            (None | Some(Withheld::Restricted), _, Some((top, real))) => (top, real, Withheld::ForeignRepository),
+            (None | Some(Withheld::Restricted), Some(restricted), _) if !is_cache => {
+                (restricted.clone(), restricted, Withheld::Restricted)
+            }
+            (own, ..) => (path.clone(), on_disk, own?),
         };
         if self.is_named(&path, false) {
             return None;
         }
         let pattern = literal_pattern(&TreePath::from_path(found.strip_prefix(&self.privacy.base).ok()?)?);
-        Some(PrivateFile { path: found, reason, ignore_file: self.privacy.base.join(IGNORE_FILE), pattern })
+        Some(PrivateFile { path: shown, reason, ignore_file: self.privacy.base.join(IGNORE_FILE), pattern })
     }
 
     /// The part of a link's target that follows what it has in common with the project's path, such as `.ssh/config`.
@@ -300,8 +319,15 @@ impl InputPrivacy {
             return known.clone();
         }
         let path = self.input.join(within);
-        let real = fs::canonicalize(&path).unwrap_or_else(|_| path.clone());
         let above = within.parent().map(|parent| self.directory(parent));
+        let relocated = self.relocated.get(within).cloned();
+        let is_relocated = relocated.is_some() || above.as_ref().is_some_and(|above| above.is_relocated);
+        let on_disk = match (&relocated, &above, within.file_name()) {
+            (Some((real, _)), ..) => real.clone(),
+            (None, Some(above), Some(last)) => above.real.join(last),
+            _ => path.clone(),
+        };
+        let real = fs::canonicalize(&on_disk).unwrap_or(on_disk);
         let name = self.name.join(within);
         // These two have copies of the user's files and tokens, under their own names.
         let has_copies = [".cache", ".ipynb_checkpoints"].iter().any(|known| name.ends_with(known));
@@ -314,8 +340,12 @@ impl InputPrivacy {
         let is_named = self.is_named(&path, true);
         let top = if is_named { &path } else { above.as_ref().map_or(&self.privacy.root, |above| &above.top) };
         let is_restricted = above.is_some() && !is_cache && !is_named && self.is_restricted(&path, &real, top);
+        let is_foreign = relocated.is_some_and(|(_, is_foreign)| is_foreign) && !is_named;
+        let foreign = above.as_ref().and_then(|above| above.foreign.clone());
         let found = InputDirectory {
+            foreign: foreign.or_else(|| is_foreign.then(|| (path.clone(), real.clone()))),
             real,
+            is_relocated,
             top: top.clone(),
             has_credential_name: has_credential_name(&name.join("file")),
             is_cache,

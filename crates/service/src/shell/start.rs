@@ -118,6 +118,7 @@ impl ShellService {
         })?;
         if let Some(files) = context.files() {
             files.named().for_each(|(name, path)| set_unless_given(&mut command, name, path));
+            project::git::confine(&mut command, spec, &files.dir);
             if command.get_current_dir().is_none() {
                 command.current_dir(&files.dir);
             }

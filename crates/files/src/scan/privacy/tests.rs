@@ -194,3 +194,23 @@ fn git_says_what_it_ignores_and_runs_nothing_from_the_repository() {
     write(".git/config", "[core]\nrepositoryFormatVersion = 99\n[include]\npath = more\n");
     check(&Privacy::new(dir.path()), &[("a.txt a.own", Some(GitIgnored))]);
 }
+
+#[test]
+fn a_relocated_repository_is_judged_where_it_is() {
+    let dir = directory("p/.git main/worktrees/p/HEAD main/HEAD main/logs/HEAD main/refs/heads/fix-token other/pack/a");
+    let top = &dir.path().canonicalize().unwrap();
+    fs::write(top.join("main/logs/HEAD"), "pull https://ana:x@host/a").unwrap();
+    let reasons = || {
+        let mut privacy = InputPrivacy::new(&top.join("p"), &top.join("p"));
+        for (within, real) in [(".git", "main/worktrees/p"), (".git/common", "main"), (".git/objects", "other")] {
+            let relocation =
+                Relocation { name: TreePath::default(), real: top.join(real), is_foreign: real == "other" };
+            privacy.relocate(within.into(), &relocation);
+        }
+        ["HEAD", "common/refs/heads/fix-token", "common/logs/HEAD", "objects/pack/a"]
+            .map(|name| privacy.judge(&Path::new(".git").join(name)).map(|file| file.reason))
+    };
+    assert_eq!(reasons(), [None, None, Some(Withheld::GitPassword), Some(Withheld::ForeignRepository)]);
+    fs::write(top.join("p/.mutiraoignore"), "!/.git/objects\n!/.git/common/logs/HEAD").unwrap();
+    assert_eq!(reasons(), [None; 4]);
+}

@@ -7,6 +7,7 @@
 //! A resident process keeps its namespace, in which its watchdog mounts each job's directory.
 
 mod entries;
+pub(super) mod git;
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
