@@ -11,7 +11,7 @@ use std::{fs, io};
 
 use mutirao_files::attached::OutputsSummary;
 use mutirao_files::project::{ENVIRONMENT_MARKERS, PARENT, is_cache, is_environment, is_in_git, outermost};
-use mutirao_files::scan::is_ignore_file;
+use mutirao_files::scan::{is_ignore_file, repository_directories};
 use mutirao_files::{FileEntry, Object, Tree, TreeNode, TreePath};
 use mutirao_os::{FileStamp, current_metadata, is_write_protected, state_directory, user_id};
 
@@ -97,6 +97,8 @@ pub(super) struct MergePlanner<'a> {
     pub modes: ModePolicy,
     pub cwd: PathBuf,
     state: Option<PathBuf>,
+    /// Where Git keeps the project's repository, which need not be named `.git`.
+    repository: Vec<PathBuf>,
     /// Caches whether each directory is a software environment.
     environments: HashMap<TreePath, bool>,
     directories: HashMap<TreePath, TargetDirectory>,
@@ -133,6 +135,7 @@ impl<'a> MergePlanner<'a> {
             summary,
             modes,
             state: state_directory().ok().map(|state| canonical(&state)).filter(|state| !cwd.starts_with(state)),
+            repository: repository_directories(&cwd).into_iter().filter(|dir| !cwd.starts_with(dir)).collect(),
             cwd,
             environments: HashMap::new(),
             directories: HashMap::from([(TreePath::default(), top)]),
@@ -251,6 +254,10 @@ impl<'a> MergePlanner<'a> {
         is_in_git(within) || self.state.as_ref().is_some_and(|state| path.starts_with(state))
     }
 
+    fn is_in_repository(&self, path: &Path) -> bool {
+        self.repository.iter().any(|dir| path.starts_with(dir))
+    }
+
     /// Whether a guest would change which files neighbours get.
     fn is_guests_ignore_file(&self, path: &Path) -> bool {
         self.modes.is_guest && is_ignore_file(path)
@@ -290,7 +297,7 @@ impl<'a> MergePlanner<'a> {
         let is_link = matches!(found, FileVersion::Link(_)) && self.is_followed(name);
         let obstacle = match found {
             FileVersion::Absent => return Ok(false),
-            _ if is_in_git(&relative) => Some(MergeDifference::InGit),
+            _ if is_in_git(&relative) || self.is_in_repository(&path) => Some(MergeDifference::InGit),
             _ if self.is_guests_ignore_file(&path) => Some(MergeDifference::GuestsIgnoreFile),
             _ if self.concurrent_change(name).is_some_and(|theirs| theirs != FileVersion::Absent) => {
                 Some(MergeDifference::Conflict)
@@ -379,6 +386,7 @@ impl<'a> MergePlanner<'a> {
             (self.is_off_limits(&write.path) || (!write.is_present() && is_protected()))
                 .then_some(MergeDifference::Protected)
         });
+        let obstacle = self.is_in_repository(&write.path).then_some(MergeDifference::InGit).or(obstacle);
         let is_forbidden = !write.is_present() && self.is_guests_ignore_file(&write.path);
         let obstacle = obstacle.or(is_forbidden.then_some(MergeDifference::GuestsIgnoreFile));
         if let Some(difference) = obstacle {
