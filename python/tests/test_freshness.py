@@ -320,9 +320,10 @@ def test_an_installed_package_counts_only_if_the_call_has_imported_it(run, tmp_p
     assert run("__import__('used').VALUE") != edited
 
 
-def test_a_commit_reruns_only_the_calls_that_run_git(run):
+@pytest.mark.parametrize("options", ["", "--separate-git-dir ../store"])
+def test_a_commit_reruns_only_the_calls_that_run_git(run, options):
     commit = "git -c user.name=a -c user.email=a@example.org commit -q --allow-empty -m a"
-    shell(f"git init -q; {commit}")
+    shell(f"git init -q {options}; {commit}")
     calls = ["os.popen('git log').read()", "os.popen('echo').read()"]
     first = list(map(run, calls))
     shell(commit)

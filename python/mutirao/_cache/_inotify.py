@@ -23,7 +23,18 @@ import time
 from collections.abc import Iterator
 
 from .._files._contents import descriptor_of
-from ._journal import GIT_HEAD, MAX_NAMED_ENTRIES, MISSING, UNSTABLE, Access, Project, append, stamp_of, stamp_of_code
+from ._journal import (
+    GIT_HEAD,
+    MAX_NAMED_ENTRIES,
+    MISSING,
+    UNSTABLE,
+    Access,
+    Project,
+    append,
+    git_head_of,
+    stamp_of,
+    stamp_of_code,
+)
 
 # From <sys/inotify.h>.
 _ACCESS, _MODIFY, _CLOSE_WRITE, _CLOSE_NOWRITE, _OPEN = 0x1, 0x2, 0x8, 0x10, 0x20
@@ -167,10 +178,11 @@ class Watcher:
         return directory in self._inodes
 
     def _watch(self, path: str) -> bool:
+        real = git_head_of(path.removesuffix(GIT_HEAD)) if path.endswith(GIT_HEAD) else path
         has_room = len(self._paths) < self._max_watches
-        watch = self._libc.inotify_add_watch(self._queue, os.fsencode(path), _EVENTS) if has_room else -1
+        watch = self._libc.inotify_add_watch(self._queue, os.fsencode(real), _EVENTS) if has_room else -1
         if watch < 0:
-            if os.access(path, os.R_OK):
+            if os.access(real, os.R_OK):
                 self._found.append(Access("lost", ""))
             return False
         self._paths.setdefault(watch, set()).add(path)
@@ -180,7 +192,7 @@ class Watcher:
         """Events go to the directory of a link's target, and Python reads a module's bytecode instead of its source."""
         others = [entry.path for entry in entries if entry.is_symlink() and os.path.isfile(entry)]
         others += filter(os.path.isdir, [os.path.join(directory, "__pycache__")])
-        others += filter(os.path.isfile, [directory + GIT_HEAD])
+        others += [directory + GIT_HEAD] if os.path.isfile(git_head_of(directory)) else []
         with contextlib.suppress(OSError):
             self._inodes[directory] = os.stat(directory).st_ino
             if all(map(self._watch, others)) and self._project.contains(directory):

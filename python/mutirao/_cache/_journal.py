@@ -55,6 +55,15 @@ _OF_TOOLS = re.compile(
 )
 
 
+def git_head_of(directory: str) -> str:
+    """Where the `GIT_HEAD` of a directory is. In a worktree or a submodule, `.git` is a file that says so."""
+    try:
+        with open(os.path.join(directory, ".git"), "rb") as pointer:
+            return os.path.join(directory, os.fsdecode(pointer.readline().removeprefix(b"gitdir: ").rstrip()), "HEAD")
+    except OSError:
+        return directory + GIT_HEAD
+
+
 class Access(NamedTuple):
     """One line of a journal. `_reads` lists the kinds."""
 

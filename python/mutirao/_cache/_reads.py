@@ -48,6 +48,7 @@ from ._journal import (
     Project,
     append,
     existence_in,
+    git_head_of,
     is_too_general,
     read_journal,
     stamp_of,
@@ -412,6 +413,7 @@ def _is_of_tools(path: str) -> bool:
 
 def _state_of_git(head: str) -> list[Access]:
     """A commit or a checkout changes one of these files."""
+    head = os.path.normpath(git_head_of(head.removesuffix(GIT_HEAD)))
     return [Access("read", path, stamp_of(path)) for path in (head, os.path.join(os.path.dirname(head), "logs/HEAD"))]
 
 
