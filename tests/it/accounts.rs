@@ -90,7 +90,8 @@ fn only_the_owner_sends_and_reads_commands(ana: Person, rui: Person) {
     rui.fails(&format!("node job show --to {port} --key k"), REFUSAL);
     assert_eq!(rui.ok(&format!("node submit --to {port} --wait system.echo 5")), "5");
     rui.ok(&format!("node submit --to {port} --key taken system.echo 5"));
-    ana.fails(&format!("node submit --to {port} --key taken --wait -- true"), "Use another key");
+    ana.ok(r#"echo '{"SERVICE":"shell","PARAMS":{"line":"true"},"KEY":"taken"}' > jobs"#);
+    ana.fails(&format!("node submit --to {port} --file jobs"), "Use another key");
     let seen = rui.ok(&format!("node job ls --to {port} --json; node batch ls --to {port}; node status {port}"));
     assert!(seen.contains("echo") && !seen.contains("s3cret"), "{seen}");
 

@@ -116,7 +116,7 @@ fn a_sweep_becomes_a_table_in_the_order_of_its_inputs() {
 }
 
 #[test]
-fn the_failed_filter_finds_all_that_the_summary_counts_as_failed() {
+fn the_failed_filter_finds_all_that_have_ended_without_success() {
     let fixture = CliFixture::new(&[]);
     for (key, command) in [("bad", "false"), ("good", "true"), ("aside", "true"), ("unwanted", "true")] {
         fixture.node(&format!("submit --batch b --key {key} -- {command}"));
@@ -126,7 +126,7 @@ fn the_failed_filter_finds_all_that_the_summary_counts_as_failed() {
     let count = |status: &str| fixture.jobs(&format!("--status {status}")).len();
     assert_eq!(count("waiting"), 2);
     let _worker = fixture.worker("2");
-    assert_contains(&fixture.exits(1, "batch results b --wait", "").1, "1 OK, 3 failed");
+    assert_contains(&fixture.exits(1, "batch results b --wait", "").1, "1 OK, 2 failed, 1 cancelled");
     assert_eq!(["failed", "nok", "nok,buried", "done", "succeeded,failed", "waiting"].map(count), [3, 1, 2, 1, 4, 0]);
     assert_eq!(fixture.node("history --status failed").lines().count(), 1 + 3);
     assert_eq!(fixture.node("history --status failed --limit 2 --json").matches("MASTER_NAME").count(), 2);

@@ -26,7 +26,7 @@ fn a_pause_survives_a_restart_needs_no_administrator_and_ends_with_its_batch() {
     alpha.ok("node queue set b --limit 0");
     bob.ok("node each --detach -j 1 --batch b --workdir . 'echo {}' ::: 1 2");
     assert_eq!(bob.ok("node batch pause last"), "b: paused");
-    eve.fails("node batch resume b", "has jobs of bob");
+    eve.fails("node batch resume b", "use the name bob__b");
     eve.fails("node value set mutirao.control:b '{}'", "admin");
     ana.fails("node batch resume b", "no batch `b`");
     ana.ok("node each --detach -j 3 --batch b --needs absent 'echo {}' ::: 1");

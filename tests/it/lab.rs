@@ -125,12 +125,12 @@ fn members_have_their_own_batches_at_all_masters_and_change_others_only_on_purpo
             .ok(&format!("node submit --batch all --update --wait --after {batch} -- cat after/{batch}.stdout | xargs"))
     };
     ana.ok(&sweep("sweep", "a"));
-    bob.until("node job ls --local --batch sweep");
-    assert!(bob.ok("node batch results sweep 2>&1").contains("belongs to ana"));
-    assert_eq!(merge(&bob, "sweep"), "a1 a2");
-    assert!(bob.ok(&sweep("sweep", "b")).contains("use the name ana__sweep"));
+    bob.until("node job ls --local --batch ana__sweep");
+    for line in ["batch results sweep", "batch cancel sweep", "batch rm sweep", "job ls --batch sweep"] {
+        bob.fails(&format!("node {line}"), "use the name ana__sweep");
+    }
+    bob.ok(&sweep("sweep", "b"));
     ana.until("node batch ls | grep bob__sweep");
-    assert!(!ana.ok("node batch show sweep 2>&1").contains("somebody else"));
     assert_eq!([results(&ana, "sweep"), results(&bob, "sweep")], ["a1 a2", "b1 b2"]);
     assert_eq!([merge(&ana, "sweep"), merge(&bob, "sweep"), merge(&bob, "ana__sweep")], ["a1 a2", "b1 b2", "a1 a2"]);
     assert_eq!(bob.ok("node batch ls --owner ana | awk '/sweep/ {print $1, $NF}'"), "ana__sweep ana");
@@ -141,9 +141,10 @@ fn members_have_their_own_batches_at_all_masters_and_change_others_only_on_purpo
     assert!(ana.ok("node batch results sweep 2>&1").contains("several people: ana, bob"));
 
     bob.ok("node submit --batch late --delay 1h -- true");
-    ana.until("node job ls --local --batch late");
+    ana.until("node job ls --local --batch bob__late");
     ana.fails("node batch rm late", "use the name bob__late");
-    ana.ok("node batch cancel late");
+    ana.fails("node submit --after late -- true", "bob__late");
+    ana.ok("node batch cancel bob__late");
     assert!(bob.ok("node why late").contains("ana cancelled it"));
 }
 
@@ -152,12 +153,13 @@ fn members_have_their_own_batches_at_all_masters_and_change_others_only_on_purpo
 fn members_share_a_key_only_for_the_same_work() {
     let alpha = lab("alpha");
     let [ana, bob] = ["--client ana", "--client bob"].map(|role| invited(&alpha, role, ""));
-    let plain = "node submit --wait --key plain --workdir . -- date +%N";
+    let plain = "node submit --key plain system.echo 1 | cut -d ' ' -f 1";
     assert_eq!(ana.ok(plain), bob.ok(plain));
-    bob.fails("node submit --wait --key plain -- echo bob", "a job of ana already has this key");
+    bob.ok(r#"echo '{"SERVICE":"system.echo","PARAMS":2,"KEY":"plain"}' > jobs"#);
+    bob.fails("node submit --file jobs", "a job of ana already has this key");
     let with_input = "pwd >own; node submit --wait --key input --input own -- cat own";
     assert_eq!(ana.ok(with_input), ana.ok(with_input));
-    bob.fails(with_input, "a job of ana already has this key");
+    bob.fails(with_input, "already has this key");
 }
 
 #[test]

@@ -80,7 +80,7 @@ fn a_terminal_asks_before_a_colleagues_work_is_cancelled() {
     for (line, answer, question) in [
         (&*cancel(0), "\n", "which belongs to bob? [y/N]"),
         (&format!("echo {} | xargs node job bury", jobs[0]), "\x04", "which belongs to bob? [y/N]"),
-        ("node batch cancel b", "n\n", "Cancel 5 unfinished jobs of bob?"),
+        ("node batch cancel bob__b", "n\n", "Cancel 5 unfinished jobs of bob?"),
         ("node batch rm bob__b", "no\n", "the jobs and results of bob?"),
         ("echo 1 | node each --detach --update --batch bob__b echo", "n\n", "remove jobs of bob."),
         ("node submit --update --batch bob__b -- true", "n\n", "remove jobs of bob."),
@@ -116,8 +116,8 @@ fn only_its_owner_can_read_a_jobs_variables() {
 
     assert_eq!(ana.ok("node job ls --json").matches("hunter2").count(), 3);
     for other in [&alpha, &bob] {
-        let shown =
-            other.ok(&format!("node job ls --json; node job ls --batch b --json; node job show {job} 2>&1 || true"));
+        let shown = other
+            .ok(&format!("node job ls --json; node job ls --batch ana__b --json; node job show {job} 2>&1 || true"));
         assert!(shown.contains(r#""A_TOKEN":null"#) && !shown.contains("hunter2"), "{shown}");
     }
     assert!(alpha.ok(&format!("node job show {job} --reproduce r 2>&1")).contains("owner can read A_TOKEN"));

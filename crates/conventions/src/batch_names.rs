@@ -2,7 +2,7 @@
 //!
 //! The first user of a name gets the batch with that name. Anyone else's batch is stored under its *full name*,
 //! `OWNER__NAME`, as for tokens with the role `user`. A full name means the same batch to everyone, whatever name it is
-//! stored under.
+//! stored under. A short name means only the user's own batch.
 
 use mutirao_wire::batch::digest;
 use mutirao_wire::{BatchName, ErrorAnswer, ErrorCode};
@@ -62,12 +62,15 @@ impl BatchNameResolver<'_> {
         (self.owners)(stored).iter().any(|owner| owner == self.user)
     }
 
-    /// The stored batch that the user reads under this name: their own, if they have one.
+    /// The stored batch that the user reads under this name. If another user has the short name, it is the one that this
+    /// user would create, even if it does not exist.
     pub fn resolve_for_read(&self, name: &BatchName) -> BatchName {
         if self.owns(name) {
             return name.clone();
         }
-        if let Some(own) = full_name(self.user, name).filter(|own| self.owns(own)) {
+        if let Some(own) = full_name(self.user, name)
+            && (self.owns(&own) || self.full_name_of_other(name).is_some() && (self.owners)(&own).is_empty())
+        {
             return own;
         }
         match name.as_str().split_once(SEPARATOR).and_then(|(_, short)| BatchName::new(short)) {
@@ -76,6 +79,15 @@ impl BatchNameResolver<'_> {
             }
             _ => name.clone(),
         }
+    }
+
+    /// The full name of the other user's batch that is stored under this short name, if it has one.
+    pub fn full_name_of_other(&self, name: &BatchName) -> Option<BatchName> {
+        let owners = (self.owners)(name);
+        if self.owns(name) || named_owner(&owners, name).is_some() {
+            return None;
+        }
+        full_name(owners.first()?, name)
     }
 
     /// Resolves the batch to which the user's jobs are added under this name. Returns its stored name and its owner,
@@ -87,13 +99,7 @@ impl BatchNameResolver<'_> {
         if let Some(owner) = named_owner(&owners, name) {
             return Some((stored, owner.clone()));
         }
-        if owners.is_empty() || self.owns(&stored) {
-            return Some((stored, self.user.to_owned()));
-        }
-        // The other owner's batch must remain reachable for this user, under its full name.
-        full_name(&owners[0], name)?;
-        let own = full_name(self.user, name).filter(|own| (self.owners)(own).is_empty())?;
-        Some((own, self.user.to_owned()))
+        (owners.is_empty() || self.owns(&stored)).then(|| (stored, self.user.to_owned()))
     }
 
     /// The shortest name under which the user can read a stored batch.
@@ -120,6 +126,7 @@ mod tests {
         let owners = &|name: &BatchName| Vec::from_iter(batches.borrow().get(name).cloned());
         for name in &names {
             for user in people {
+                assert_eq!(owners(&BatchNameResolver { user, owners }.resolve_for_read(name)), [""; 0]);
                 let (stored, owner) = BatchNameResolver { user, owners }.resolve_for_write(name).unwrap();
                 assert_eq!((stored == *name, owner.as_str()), (user == "ana", user));
                 assert_eq!(batches.borrow_mut().insert(stored, owner), None);

@@ -10,7 +10,7 @@ use mutirao_wire::time::exact_duration_text;
 use mutirao_wire::{MAX_JOB_TIME, MAX_PRIORITY};
 use serde_json::json;
 
-use super::{BatchArgs, BatchNames, not_found, print_owner_notes};
+use super::{BatchArgs, BatchNames, print_owner_notes};
 use crate::cli::names::Access;
 
 /// Options of `mutirao batch set`.
@@ -59,8 +59,9 @@ impl BatchNames {
 impl BatchArgs {
     fn control(&self, change: ControlChange) -> CliResult {
         let name = &self.name;
-        let summary = BatchSummary::fetch(&self.request.to.join()?, Some(name))?;
-        let (batch, _) = summary.merged().pop().ok_or_else(|| not_found(name))?;
+        let connection = self.request.to.join()?;
+        let summary = BatchSummary::fetch(&connection, Some(name))?;
+        let (batch, _) = summary.merged().pop().ok_or_else(|| BatchSummary::not_found(&connection, name))?;
         print_owner_notes(&summary, name);
         for warning in summary.control(name, change)? {
             eprintln!("warning: {warning}");

@@ -261,11 +261,6 @@ pub(super) fn cancel_if_own(name: ServiceName, request: &RequestArgs) -> CliResu
     BatchArgs { name, request: request.clone() }.cancel()
 }
 
-/// The error message for a batch that no master knows.
-pub(super) fn not_found(name: &ServiceName) -> String {
-    format!("the cluster has no batch `{name}`; `{PROGRAM} batch ls` lists its batches")
-}
-
 impl BatchArgs {
     fn cancel(&self) -> CliResult {
         let open = self.jobs(|status| !status.is_ended())?;
@@ -300,7 +295,7 @@ impl BatchArgs {
         }
         let mut jobs = all.report_unreachable();
         if jobs.is_empty() {
-            return Err(not_found(&self.name).into());
+            return Err(BatchSummary::not_found(&connection, &self.name).into());
         }
         if jobs.iter().any(|(_, job)| job.options.owner.is_some()) {
             print_owner_notes(&BatchSummary::fetch(&connection, Some(&self.name))?, &self.name);
@@ -338,7 +333,7 @@ impl BatchArgs {
                     let is_open = batch.as_ref().is_some_and(|batch| unfinished(&batch.counts) > 0);
                     if is_expired || !(is_open || gaps.may_arrive || (may_be_unavailable && !unreachable.is_empty())) {
                         let batch = Gathered { found: batch, unreachable }.report_unreachable();
-                        break (lines, batch.ok_or_else(|| not_found(&self.name))?, gaps);
+                        break (lines, batch.ok_or_else(|| BatchSummary::not_found(&connection, &self.name))?, gaps);
                     }
                     bar.suspend(|| gaps.report_if_changed(&mut reported_gaps));
                     bar.set_message(batch.as_ref().map(|batch| progress(batch, true)).unwrap_or_default());
@@ -410,14 +405,13 @@ pub(crate) fn views(connection: &Connection, name: Option<&ServiceName>) -> Gath
     merged_views(summary)
 }
 
-/// Prints a note if other users have jobs in this batch, or have their own batch of the same name. Prints it only once
-/// per batch.
+/// Prints a note if other users have jobs in this batch. Prints it only once per batch.
 fn print_owner_notes(summary: &BatchSummary, name: &ServiceName) {
     static REPORTED: Mutex<Vec<ServiceName>> = Mutex::new(Vec::new());
     let mut reported = REPORTED.lock().unwrap_or_else(PoisonError::into_inner);
     if !reported.contains(name) && summary.holders().next().is_some() {
         reported.push(name.clone());
-        summary.notes(name).iter().for_each(|note| eprintln!("{note}"));
+        summary.note(name).iter().for_each(|note| eprintln!("{note}"));
     }
 }
 

@@ -23,10 +23,12 @@ use crate::cli::{exit, stderr};
 
 /// Prints the job counts and returns the exit code. `unsaved` is the number of successful jobs whose outputs were not
 /// saved or merged.
-pub(crate) fn report(OutcomeCounts { ok, failed, unfinished }: OutcomeCounts, unsaved: usize) -> u8 {
+pub(crate) fn report(OutcomeCounts { ok, failed, cancelled, unfinished }: OutcomeCounts, unsaved: usize) -> u8 {
     let rest = if unfinished > 0 { format!(", {unfinished} have not finished yet") } else { String::new() };
     let not_saved = if unsaved > 0 { format!(" ({unsaved} not saved)") } else { String::new() };
-    eprintln!("{ok} {}{not_saved}, {failed} failed{rest}", status_words::label("OK", stderr::is_terminal()));
+    let stopped = if cancelled > 0 { format!(", {cancelled} cancelled") } else { String::new() };
+    let succeeded = status_words::label("OK", stderr::is_terminal());
+    eprintln!("{ok} {succeeded}{not_saved}, {} failed{stopped}{rest}", failed - cancelled);
     match (failed + unsaved, unfinished) {
         (0, 0) => exit::OK,
         (0, _) => exit::UNFINISHED,

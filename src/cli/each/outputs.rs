@@ -163,6 +163,7 @@ impl<'a> EachCollector<'a> {
         }
         let is_ok = job.status.is_ok();
         *(if is_ok { &mut progress.counts.ok } else { &mut progress.counts.failed }) += 1;
+        progress.counts.cancelled += usize::from(job.status == CollectedStatus::Known(JobStatus::Cancelled));
         if let (Some(halt), None) = (self.args.halt, progress.halted) {
             let failure = || job.result.and_then(exit_code).filter(|code| *code != 0).unwrap_or(exit::FAILURE);
             progress.halted = halt.check(progress.counts, if is_ok { exit::OK } else { failure() }, self.total);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_batch::fields::{parse_key, parse_name};
 use mutirao_client::ask::{AskError, RequestChannel};
+use mutirao_client::batches::BatchSummary;
 use mutirao_client::command_result::command_text;
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::is_standby;
@@ -23,7 +24,6 @@ use serde_json::value::RawValue;
 
 use crate::cli::admin::token::parse_ttl;
 use crate::cli::all_masters::{MasterScopeArgs, ReportUnreachable, gather};
-use crate::cli::batch;
 use crate::cli::loan::guests;
 use crate::cli::node_args::{NodeArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
@@ -188,7 +188,9 @@ fn check_names(args: &JobsArgs, to: &ToArgs) -> Result<(), JobListError> {
     let has_queue =
         |connection: &mut Connection| Ok(!queue::fetch_queues(connection, args.queue.as_ref())?.1.is_empty());
     match (&args.batch, &args.queue) {
-        (Some(name), _) if is_unknown(&has_batch) => Err(JobListError::Unknown(batch::not_found(name))),
+        (Some(name), _) if is_unknown(&has_batch) => {
+            Err(JobListError::Unknown(BatchSummary::not_found(&to.open(), name)))
+        }
         (_, Some(name)) if is_unknown(&has_queue) => Err(JobListError::Unknown(queue::not_found(name))),
         _ => Ok(()),
     }

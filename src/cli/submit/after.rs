@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mutirao_client::Client;
 use mutirao_client::ask::AskError;
+use mutirao_client::batches::BatchSummary;
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::is_standby;
 use mutirao_client::question::question;
@@ -84,6 +85,9 @@ pub(crate) fn master_of(to: &ToArgs, names: &[ServiceName]) -> Result<Address, S
                 .read(&format!("{OPEN_PREFIX}{name}"))
                 .is_ok_and(|value| value.is_some())
             {
+                if let Some(advice) = BatchSummary::advise_full_name(&connection, name) {
+                    return Err(format!("--after {name}: {advice}; nothing was submitted"));
+                }
                 let is_last = name.as_str() == crate::cli::names::LAST;
                 let hint = if is_last { "; name it, as in --after \"$(mutirao submit ...)\"" } else { "" };
                 return Err(format!(

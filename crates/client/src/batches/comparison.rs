@@ -92,7 +92,12 @@ impl JobIdentity {
 
     /// Parses a job's stored identity. `None` if it has none, or one written by another program.
     pub(crate) fn from_job(job: &BatchJob) -> Option<JobIdentity> {
-        let mut parts = job.identity.as_ref()?.as_str().split('-').map(|part| u64::from_str_radix(part, 16).ok());
+        JobIdentity::from_name(job.identity.as_ref()?)
+    }
+
+    /// The inverse of [`JobIdentity::to_name`].
+    pub(crate) fn from_name(name: &ServiceName) -> Option<JobIdentity> {
+        let mut parts = name.as_str().split('-').map(|part| u64::from_str_radix(part, 16).ok());
         let mut next = || parts.next().flatten();
         Some(JobIdentity {
             input: next()?,
@@ -103,7 +108,7 @@ impl JobIdentity {
         })
     }
 
-    fn work_key(self) -> [u64; 3] {
+    pub(crate) fn work_key(self) -> [u64; 3] {
         [self.input, self.command, self.files]
     }
 }
@@ -342,6 +347,12 @@ impl BatchComparison {
         self.to_remove.retain(|id| *id != job.job_id);
         self.keepable.retain(|(.., Reverse(other))| *other != index);
         self.existing[index] = (!permanently).then_some(job);
+    }
+
+    /// Takes the jobs that no new job has matched, and whose files nobody has saved, out of those to remove.
+    pub(super) fn take_unsaved_leftovers(&mut self) -> Vec<JobId> {
+        let leftovers = self.unclaimed.iter().map(|(_, Reverse(index))| *index);
+        leftovers.filter_map(|index| Some(self.existing[index].take_if(|job| job.has_unsaved)?.job_id)).collect()
     }
 
     /// Marks the replaced jobs for removal. With `is_full_update`, jobs that no new job has matched are removed too.

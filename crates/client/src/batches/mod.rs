@@ -53,7 +53,7 @@ impl Client {
         };
         let summary = require_complete(self.batch_summary(name)?)?;
         summary.merged().iter().filter_map(|(batch, _)| batch.warning()).for_each(|warning| log::warn!("{warning}"));
-        summary.notes(name).iter().for_each(|note| log::warn!("{note}"));
+        summary.note(name).iter().for_each(|note| log::warn!("{note}"));
         let mut jobs = summary.jobs(&BatchQuery::first_page(name))?;
         // Jobs may have expired while they were listed.
         require_complete(self.batch_summary(name)?)?;
@@ -120,7 +120,7 @@ impl Client {
         self.node.refresh_masters();
         let summary = BatchSummary::fetch(&self.node, Some(name))?;
         match summary.merged().is_empty() {
-            true => Err(summary.refusal(ErrorCode::NotFound, format!("the cluster has no batch `{name}`"))),
+            true => Err(summary.refusal(ErrorCode::NotFound, BatchSummary::not_found(&self.node, name))),
             false => Ok(summary),
         }
     }

@@ -38,8 +38,6 @@ pub struct MasterBatches {
 /// batches, the only valid methods are [`BatchSummary::merged`] and [`BatchSummary::views`].
 pub struct BatchSummary {
     pub(super) connection: Connection,
-    /// The full names of other users' batches with the same name, which were removed from the answers.
-    pub(super) same_named: Vec<BatchName>,
     pub answers: Vec<MasterBatches>,
     /// The errors of the masters that could not be queried.
     pub unavailable: Vec<AskError>,
@@ -99,14 +97,7 @@ impl BatchSummary {
         })?;
         let answers = found.into_iter().map(|master| master.answer).collect();
         let connection = connection.duplicate();
-        let mut summary = BatchSummary { connection, same_named: Vec::new(), answers, unavailable };
-        // A master that does not know the user's batch yet answers with another user's batch of that name.
-        if let Some(name) = name
-            && summary.all_views().any(|batch| batch.is_own == Some(true))
-        {
-            summary.drop_same_named(name);
-        }
-        Ok(summary)
+        Ok(BatchSummary { connection, answers, unavailable })
     }
 
     /// Merges the answers into one view per batch, paired with the masters that hold its jobs. The view's `gaps` (what

@@ -40,6 +40,13 @@ impl BatchSummary {
         names.filter(|name| self.has_unfetched_files(name, thoroughness).unwrap_or(true)).collect()
     }
 
+    /// Whether the batch has a job that is unfinished, or whose result or files nobody has got.
+    pub(crate) fn has_uncollected_jobs(&self, name: &BatchName) -> Result<bool, AskError> {
+        let jobs = self.jobs(&BatchQuery::first_page(name))?;
+        let is_open = jobs.iter().any(|(_, job)| !job.status.is_ended() || job.is_unread);
+        Ok(is_open || self.any_unfetched(&jobs, Thoroughness::Exact))
+    }
+
     fn any_unfetched(&self, jobs: &[(&Address, BatchJob)], thoroughness: Thoroughness) -> bool {
         let mut links = FileLinkPools::default();
         let has_files = |(master, job): &(&Address, BatchJob)| {

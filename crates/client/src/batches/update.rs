@@ -49,7 +49,7 @@ impl BatchUpdate {
         run: Option<&str>,
         show: EventHandler,
     ) -> Result<BatchUpdate, Error> {
-        let summary = BatchSummary::fetch_own(master, name)?;
+        let summary = BatchSummary::fetch(master, Some(name))?;
         if run.is_none() {
             summary.check_changeable(name)?;
         }
@@ -142,7 +142,13 @@ impl BatchUpdate {
     /// the batch would look complete without them.
     pub(crate) fn finish(&mut self, open: &OpenBatches, unsent: usize) -> Result<UpdateReport, Error> {
         let is_full_update = self.query.key_prefix.is_none();
+        // An update that keeps nothing discards the results that it computes again, but not the only copy of others.
+        let unsaved =
+            if is_full_update && !self.displaces { self.comparison.take_unsaved_leftovers() } else { Vec::new() };
         let report = self.comparison.finish(is_full_update);
+        self.flush()?;
+        self.displaces |= !unsaved.is_empty();
+        self.comparison.to_remove = unsaved;
         self.flush()?;
         if !is_full_update {
             return open.close().map(|()| report);
@@ -169,7 +175,7 @@ impl BatchUpdate {
 
     /// How many jobs the batch has now, including the expired ones.
     fn count(&self) -> Result<u64, Error> {
-        let summary = BatchSummary::fetch_own(&self.connection, &self.query.name)?;
+        let summary = BatchSummary::fetch(&self.connection, Some(&self.query.name))?;
         Ok(match summary.merged().pop() {
             Some((batch, holders)) if holders.len() > 1 => summary.jobs(&self.query)?.len() as u64 + batch.gaps.expired,
             Some((batch, _)) => super::total(&batch.counts) + batch.gaps.expired,
@@ -181,7 +187,7 @@ impl BatchUpdate {
 /// Deletes, on all reachable masters, the results that earlier updates removed from the user's batch but retained for
 /// restoring.
 pub(crate) fn discard_displaced(master: &Connection, name: &BatchName) -> Result<(), Error> {
-    let summary = BatchSummary::fetch_own(master, name)?;
+    let summary = BatchSummary::fetch(master, Some(name))?;
     let name = name.clone();
     let undo = UndoOptions { discards: true, ..UndoOptions::default() };
     summary.change(BatchChange::Edit {

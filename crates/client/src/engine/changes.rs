@@ -32,7 +32,7 @@ const MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 type Fingerprints = BTreeMap<String, u64>;
 
 /// The inputs of one run.
-#[derive(Default, Deserialize, Serialize)]
+#[derive(Clone, Default, Deserialize, Serialize)]
 struct RecordedInputs {
     shared: Fingerprints,
     /// Each job's own inputs, by the digest of all its inputs.
@@ -146,6 +146,15 @@ impl InputChanges {
             self.capacity = self.capacity.saturating_sub(own.len().max(1));
             self.current.own.insert(job.files, own);
         }
+    }
+
+    /// Records only the directory of this run, whose submission may take as long as its jobs.
+    pub(super) fn store_directory(&self) -> io::Result<()> {
+        if self.current.directory.is_none() || self.current.directory == self.previous.directory {
+            return Ok(());
+        }
+        let current = RecordedInputs { directory: self.current.directory.clone(), ..self.previous.clone() };
+        InputChanges { path: self.path.clone(), current, ..InputChanges::default() }.store()
     }
 
     /// Stores this run's record, and deletes expired ones.

@@ -13,6 +13,7 @@
 //!   plan             configures a run, and finds one to resume;  record: stores a run's progress
 //!   command          builds a job's command and needs from the run's options
 //!   run              the steps for every job;  naming: input paths;  written_twice: conflicting outputs
+//!   guards           refuses a name or key that stands for other work
 //!   changes          lists the changed files that make an update rerun jobs
 //!   changed_outputs  keeps a job if only its `--output` has changed
 //!   default_bash     matches a job in bash with the same one in `sh`
@@ -44,6 +45,7 @@ pub mod command;
 mod default_bash;
 pub mod exchange;
 mod failing_workers;
+mod guards;
 pub mod naming;
 pub mod piped_input;
 pub mod pipeline;
@@ -63,6 +65,7 @@ mod unsent_files;
 mod variables;
 pub mod written_twice;
 
+use std::path::PathBuf;
 use std::{fmt, io};
 
 pub use default_bash::DefaultBash;
@@ -92,6 +95,8 @@ pub enum EngineEvent<'a> {
     NoInputsToCompare,
     /// A job's command refers to these local files, which are neither inputs nor datasets.
     UnsentFiles(&'a [String]),
+    /// The same, for a job that gets its project.
+    LeftOutOfProject(&'a [String]),
     /// The batch already contains jobs from another run.
     AddsToBatch(&'a BatchName),
     /// The batch cannot be marked as open.
@@ -129,6 +134,12 @@ impl fmt::Display for EngineEvent<'_> {
                 f,
                 "note: these files are named in the command, but neither sent nor checked for changes unless \
                  --project, --input or --dataset includes them: {}",
+                mutirao_wire::text::printable(&paths.join(", "))
+            ),
+            EngineEvent::LeftOutOfProject(paths) => write!(
+                f,
+                "note: these files are named in the command, but are outside the project or left out of it, so they \
+                 are sent and checked for changes only with --input or --dataset: {}",
                 mutirao_wire::text::printable(&paths.join(", "))
             ),
             EngineEvent::AddsToBatch(batch) => write!(
@@ -190,6 +201,23 @@ pub enum Error {
     /// The user did not agree to update a batch with other users' jobs.
     #[error("not confirmed, so nothing was changed")]
     Declined,
+    /// The user did not agree to add jobs for inputs that the batch already has.
+    #[error(
+        "not confirmed, so no input was repeated; add --update to replace the batch's jobs, or use another --batch"
+    )]
+    Repeated,
+    /// An update would replace jobs that were submitted from this other directory, and are not collected.
+    #[error(
+        "batch `{0}` has uncollected jobs from {1:?}, so nothing was changed; use another --batch here, or first \
+         collect them there with `{PROGRAM} batch results {0} --wait`, or delete them with `{PROGRAM} batch rm {0}`"
+    )]
+    OtherProject(BatchName, PathBuf),
+    /// This job has the user's key, and does other work.
+    #[error(
+        "job {0} already has this key, with another command, directory, variable or input file, so nothing was \
+         submitted; choose another key, or see that job with `{PROGRAM} job show {0}`"
+    )]
+    KeyTaken(JobId),
     /// The jobs have a private file, and only neighbours have workers.
     #[error(transparent)]
     NoWorkerInLab(#[from] NoWorkerInLab),
@@ -221,6 +249,9 @@ impl Error {
             Error::Connection(error) | Error::EarlierMasterUnavailable(error) => error.into(),
             Error::Files(error) | Error::OwnInputs(error) => AskError::Files(error),
             Error::Declined
+            | Error::Repeated
+            | Error::OtherProject(..)
+            | Error::KeyTaken(_)
             | Error::NoWorkerInLab(_)
             | Error::KeptJobUnreadable(_)
             | Error::WrittenTwice(..)

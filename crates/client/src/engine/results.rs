@@ -44,6 +44,8 @@ pub struct OutcomeCounts {
     pub ok: usize,
     /// Jobs that finished unsuccessfully, or that no master knows.
     pub failed: usize,
+    /// How many of the `failed` jobs were cancelled.
+    pub cancelled: usize,
     /// Jobs that did not finish within the time limit.
     pub unfinished: usize,
 }
@@ -182,6 +184,7 @@ pub fn collect_results<T>(
                         status if status.is_ended() => counts.failed += 1,
                         _ => counts.unfinished += 1,
                     }
+                    counts.cancelled += usize::from(answer.job.status == JobStatus::Cancelled);
                     failing.on_job_ended(&answer.job);
                     differences.report(&answer.job, &exchange.client, exchange.show);
                     ended = answer.job.status.is_ended();
@@ -345,7 +348,7 @@ mod tests {
         };
         let exchange = PipelinedRequests::long_polling(&Connection::new(master, Duration::from_secs(20)), |_| {});
         let counts = collect_results(&jobs, exchange, None, &mut print).unwrap();
-        assert_eq!(counts, OutcomeCounts { ok: 4, failed: 1, unfinished: 0 });
+        assert_eq!(counts, OutcomeCounts { ok: 4, failed: 1, cancelled: 0, unfinished: 0 });
         lines.sort_unstable();
         assert_eq!(
             lines,

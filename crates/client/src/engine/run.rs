@@ -3,6 +3,7 @@
 //!
 //! An *update* is a run that replaces the batch's jobs, but keeps the unchanged ones.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -115,9 +116,12 @@ pub struct BatchRun {
     privacy: PrivacyGuard,
     pub(super) inheritance: Option<Arc<CheckpointInheritance>>,
     pub(super) variables: RunVariables,
-    /// Whether the jobs get an `IDENTITY` digest for later updates, which is so if the plan has a batch.
-    stores_identities: bool,
-    changes: InputChanges,
+    /// Whether the jobs get an `IDENTITY` digest for later updates, which is so if the plan has a batch, or for
+    /// later submissions with the user's key.
+    pub(super) stores_identities: bool,
+    pub(super) changes: InputChanges,
+    /// The digests of the inputs and commands that the batch already has, until the user has agreed to repeat them.
+    pub(super) earlier_inputs: HashSet<u64>,
     output_matcher: super::changed_outputs::OutputChangeMatcher,
     /// The batches that the user named, which other commands may refer to as soon as this one exits.
     named_batches: Vec<BatchName>,
@@ -132,8 +136,11 @@ impl BatchPlan {
         run.keep_private(&mut run.plan.options.clone(), None)?;
         run.confirm_update()?;
         run.warn_of_earlier_jobs();
+        run.find_earlier_inputs()?;
         run.upload_shared_inputs()?;
         run.mark_open()?;
+        // If this fails, an update in another directory cannot tell whose jobs these are until the run is submitted.
+        let _: std::io::Result<()> = run.changes.store_directory();
         run.apply_limit()?;
         Ok(run)
     }
@@ -191,7 +198,7 @@ impl BatchRun {
                 master.connect()?;
                 master.refresh_masters();
                 let update = BatchUpdate::new(&master, batch, None, plan.show)?;
-                for note in update.summary.notes_for_update(batch)? {
+                if let Some(note) = update.summary.note_for_update(batch)? {
                     (plan.show)(EngineEvent::Explanation(&note));
                 }
                 if plan.options.after.is_none() {
@@ -207,6 +214,7 @@ impl BatchRun {
         let stores_identities = plan.options.batch.is_some();
         Ok(BatchRun {
             changes: InputChanges::of(&plan),
+            earlier_inputs: HashSet::new(),
             output_matcher: Default::default(),
             named_batches: plan.named_batches().cloned().collect(),
             plan,
@@ -222,40 +230,6 @@ impl BatchRun {
             inheritance: None,
             stores_identities,
         })
-    }
-
-    /// Asks before an update of a batch in which other users have jobs. Fails if the user declines.
-    pub(super) fn confirm_update(&self) -> Result<(), Error> {
-        let (Some(confirm), Some(update), Some(batch), true) =
-            (self.plan.settings.confirm, &self.update, &self.plan.options.batch, self.plan.is_update())
-        else {
-            return Ok(());
-        };
-        let others = update.summary.other_users().join(", ");
-        if others.is_empty()
-            || confirm(&format!("Update batch `{batch}`? That may cancel and remove jobs of {others}."))
-        {
-            Ok(())
-        } else {
-            Err(Error::Declined)
-        }
-    }
-
-    pub(super) fn warn_of_earlier_jobs(&self) {
-        if self.plan.is_update() || self.plan.is_resumed() {
-            return;
-        }
-        // Skip a batch that is named after this run: it is new, so no master can have jobs in it.
-        for batch in self.plan.named_batches() {
-            let Ok(summary) = BatchSummary::fetch_own(&self.master, batch) else { continue };
-            summary.notes(batch).iter().for_each(|note| (self.plan.show)(EngineEvent::Explanation(note)));
-            if summary.holders().next().is_some() {
-                (self.plan.show)(EngineEvent::AddsToBatch(batch));
-            }
-            if self.plan.settings.max_running.is_none() {
-                self.note_throttle(batch, summary.throttle());
-            }
-        }
     }
 
     fn upload_shared_inputs(&mut self) -> Result<(), Error> {
@@ -308,7 +282,7 @@ impl BatchRun {
             is_known && !is_submitted
         };
         for batch in batches.iter().filter(|batch| *stores_limit || may_have_settings(*batch)) {
-            let summary = match BatchSummary::fetch_own(&self.master, batch) {
+            let summary = match BatchSummary::fetch(&self.master, Some(batch)) {
                 Err(_) if !stores_limit => continue,
                 summary => summary?,
             };
@@ -322,7 +296,7 @@ impl BatchRun {
         Ok(())
     }
 
-    fn note_throttle(&self, batch: &BatchName, throttle: Throttle) {
+    pub(super) fn note_throttle(&self, batch: &BatchName, throttle: Throttle) {
         if let Some(note) = throttle.describe(batch.as_str()) {
             (self.plan.show)(EngineEvent::Explanation(&format!("note: {note}")));
         }
@@ -358,6 +332,7 @@ impl BatchRun {
         if let Some(kept) = self.compare(draft, &spec, selection.as_ref())? {
             return Ok(Some(kept));
         }
+        self.confirm_repetition(draft)?;
         draft.complete_setup(&self.plan);
         let variables = selection.map(|selection| self.add_variables(draft, selection)).transpose()?.flatten();
         self.add_terminal(&mut draft.submit, &spec, variables)?;
@@ -456,7 +431,8 @@ impl BatchRun {
         let is_update = self.plan.is_update();
         let unsent = self.plan.settings.unsent_files.find(draft, spec, shared, is_update);
         if !unsent.is_empty() {
-            (self.plan.show)(EngineEvent::UnsentFiles(&unsent));
+            let event = if spec.project.is_some() { EngineEvent::LeftOutOfProject } else { EngineEvent::UnsentFiles };
+            (self.plan.show)(event(&unsent));
         }
         let JobDraft { submit, options, input, content, files, .. } = draft;
         if !self.stores_identities {
@@ -528,6 +504,14 @@ impl BatchRun {
     /// Marks the batch as complete. `unsent` is the number of jobs that the caller will submit only afterwards. See
     /// [`BatchUpdate::finish`].
     pub(super) fn close(&mut self, unsent: usize) -> Result<UpdateReport, Error> {
+        // This comes first, because the update may displace further results.
+        if self.plan.settings.again {
+            match self.named_batches.iter().try_for_each(|batch| discard_displaced(&self.master, batch)) {
+                // Ignore a refusal, because a user who may add jobs to a batch may lack permission to edit it.
+                Err(AskError::Refused(..)) if !self.plan.is_update() => {}
+                discarded => discarded?,
+            }
+        }
         let mut report = UpdateReport::default();
         if let (Some(update), Some(batch)) = (&mut self.update, &self.plan.options.batch) {
             report = update.finish(&self.marks, unsent)?;
@@ -537,13 +521,6 @@ impl BatchRun {
             }
         } else if let Err(error) = self.marks.close() {
             (self.plan.show)(EngineEvent::CloseFailed(error));
-        }
-        if self.plan.settings.again {
-            match self.named_batches.iter().try_for_each(|batch| discard_displaced(&self.master, batch)) {
-                // Ignore a refusal, because a user who may add jobs to a batch may lack permission to edit it.
-                Err(AskError::Refused(..)) if !self.plan.is_update() => {}
-                discarded => discarded?,
-            }
         }
         self.report_changes();
         // If this fails, the next update just cannot list the changed files.

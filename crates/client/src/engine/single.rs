@@ -29,7 +29,7 @@ impl BatchPlan {
         } else if !has_own_key {
             run.warn_of_earlier_jobs();
         }
-        let kept = run.admit(draft)?;
+        let kept = if has_own_key { run.admit_with_key(draft)? } else { run.admit(draft)? };
         if let Some(id) = &kept {
             // Submit with the kept job's key, so that the master answers about that job instead of creating another.
             run.master.find_job(&JobRef::Id(id.clone()));

@@ -154,6 +154,14 @@ fn resolve_job(resolver: &BatchNameResolver<'_>, options: &mut JobOptions) -> Re
         *batch_owner = Some(owner).filter(|owner| owner != resolver.user);
     }
     let Some(after) = after else { return Ok(()) };
+    for name in &after.names {
+        if let Some(full) = resolver.full_name_of_other(name)
+            && !resolver.owns(&resolver.resolve_for_read(name))
+        {
+            let detail = format!("you have no batch `{name}`; to depend on another user's, use the name {full}");
+            return Err(ErrorAnswer::new("SUBMIT", ErrorCode::NotFound, detail));
+        }
+    }
     let aliases =
         after.names.iter().map(|name| BatchAlias { batch: resolver.resolve_for_read(name), name: name.clone() });
     // Record which stored batch each dependency name means. Also do so for a name with an owner prefix that resolves to
@@ -175,7 +183,8 @@ fn resolve_write_target(
     resolver.resolve_for_write(name).ok_or_else(|| full_name_unavailable(name))
 }
 
-/// Resolves the name of a batch that is to be changed. Only an administrator may mean another user's by its short name.
+/// Resolves the name of a batch that is to be changed. Only an administrator may use the short name of one in
+/// which another user has jobs too.
 fn resolve_own_batch(
     resolver: &BatchNameResolver<'_>,
     name: &BatchName,

@@ -88,6 +88,11 @@ impl BatchReader<'_> {
             return false;
         };
         let resolver = BatchNameResolver { user, owners: &|name| self.owners_of(name) };
-        after.names.iter().any(|name| resolver.resolve_for_read(after.alias_of(name).unwrap_or(name)) != *name)
+        after.names.iter().any(|name| {
+            let typed = after.alias_of(name).unwrap_or(name);
+            let meant = resolver.resolve_for_read(typed);
+            // The job of an older release, or of a contributor, may have got another user's batch by its short name.
+            meant != *name && (typed != name || resolver.owns(&meant) || resolver.full_name_of_other(name).is_none())
+        })
     }
 }
