@@ -28,6 +28,7 @@ mod documentation;
 mod each;
 mod each_appends;
 mod each_collect;
+mod each_databases;
 mod each_later;
 #[cfg(target_os = "linux")]
 mod each_memory;

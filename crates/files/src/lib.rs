@@ -8,6 +8,7 @@
 //!   object, tree, listing   content addresses and formats
 //!   local                   files on the local disk
 //!   project                 recognises the parts of a user's directory that are not data
+//!   sqlite                  the files and the content of a database
 //!   scan                    finds and hashes the inputs on a client
 //!   store                   the object store of masters and workers
 //!   link                    transfers objects; the sender first asks which are missing
@@ -46,6 +47,7 @@ mod object;
 pub mod project;
 pub mod scan;
 pub mod sets;
+pub mod sqlite;
 pub mod store;
 mod tree;
 pub mod unread;

@@ -10,7 +10,7 @@ use std::sync::{Once, OnceLock};
 use mutirao_files::local::{ObjectOrigin, hash_file, with_path};
 pub use mutirao_files::scan::Exclusions;
 use mutirao_files::scan::{InputScan, PrivateFile};
-use mutirao_files::{Object, TreeNode, TreePath, listing};
+use mutirao_files::{Object, TreeNode, TreePath, listing, sqlite};
 use mutirao_os::{FileStamp, state_directory};
 use mutirao_wire::InvalidInput;
 use mutirao_wire::files::{PARAMS_FILE, PARAMS_MARK, STDIN_FILE};
@@ -19,7 +19,7 @@ use mutirao_wire::text::TextDecoder;
 use super::compiled::CompiledInput;
 use super::incidental::StandIn;
 use super::{bundle, format_paths, is_dash, note};
-use crate::user_files::links;
+use crate::user_files::{canonical, links};
 
 /// Where a job finds an input with a nested relative path, such as `data/a.csv`.
 #[derive(Clone, Copy, PartialEq)]
@@ -99,7 +99,13 @@ impl InputFiles {
                     .map_err(with_path(path))?,
                 false => scan.add(name_of(typed, path, naming)?, base, typed, exclusions)?,
             }
-            named.insert(name_of(typed, path, naming)?, path.clone());
+            let name = name_of(typed, path, naming)?;
+            // A database's logs have its latest commits.
+            for (log, suffix) in sqlite::logs_of(&canonical(path)) {
+                scan.add(sqlite::member_name(&name, suffix), Path::new(""), &log, exclusions)?;
+                named.insert(sqlite::member_name(&name, suffix), sqlite::member(path, suffix));
+            }
+            named.insert(name, path.clone());
         }
         // Drop the marker file that makes `params.json` replace the job's parameters. Only an explicit request may add it.
         scan.tree.remove(&name(PARAMS_MARK));

@@ -16,6 +16,7 @@
 //!   amend     newer inputs for jobs that are retried
 //!   live      the files of a job that may still be running
 //!   provenance  what produced a result;  reproduce: recreates the directory of a job
+//!   databases  saves an SQLite database with its logs
 //!   apps      the inputs of an app
 //! ```
 
@@ -23,6 +24,7 @@ pub mod amend;
 pub mod apps;
 pub mod bundle;
 pub(crate) mod compiled;
+mod databases;
 pub mod datasets;
 pub(crate) mod edits;
 mod guests;

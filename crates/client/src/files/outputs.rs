@@ -24,6 +24,7 @@ use mutirao_wire::checkpoint::{CheckpointNotes, MAX_NOTES_BYTES, NOTES_FILE, PRI
 use mutirao_wire::setup::is_from_neighbour;
 use mutirao_wire::{Address, JobId, JobRef, Json};
 
+use super::databases::{IncomingLogs, add_logs};
 use super::modes::{ModePolicy, directory_limit};
 use super::receipts::ReceiptSender;
 use super::saved::{FileSource, SavedOutputs};
@@ -229,6 +230,7 @@ impl JobOutputs {
             let destination = Destination::of(&path, &file.content.to_string()).map_err(with_path(&path));
             outcome = outcome.and(destination.map(|destination| destinations.push((destination, file))));
         }
+        add_logs(&mut destinations, self.tree()?);
         outcome.and(self.save_at(destinations, saved))
     }
 
@@ -293,12 +295,16 @@ impl JobOutputs {
             modes.saved(file, has_new_mode, old, present)
         };
         let contents = Vec::from_iter(files.iter().map(|(_, file)| file.content));
+        let logs = IncomingLogs::among(&files);
         let missing = files.into_iter().filter(|(destination, file)| {
-            !saved.is_up_to_date(destination, file, |old| mode(&destination.path, file, Some(old), old))
+            !logs.stale(&destination.path).is_empty()
+                || !saved.is_up_to_date(destination, file, |old| mode(&destination.path, file, Some(old), old))
         });
         self.download(missing.collect(), &saved.files, &mut |mut partial, file| {
             let path = partial.destination().path.clone();
             partial.complete(file.modified, |old, present| mode(&path, file, old, present))?;
+            logs.check(&path, file, saved)?;
+            logs.remove_stale(&path, saved)?;
             saved.install(partial, file.modified)
         })?;
         self.on_saved(contents);

@@ -9,6 +9,7 @@
 //!   partial    a new version that is being written;  version: identifies the content at a path
 //!   log        records a command's changes;  undo: reverts them
 //!   appends    adds to a file in place, and takes that back
+//!   databases  which SQLite databases are in use, and must not change
 //!   records    which directory this is, also after a rename
 //!   trash      where old versions are, and for how long
 //! ```
@@ -17,6 +18,7 @@
 //! [`canonical_parent`] returns them. A change to any other path fails.
 
 pub(crate) mod appends;
+pub(crate) mod databases;
 mod directory;
 pub mod links;
 mod log;
@@ -292,6 +294,7 @@ impl UserFiles {
 
     /// Moves a file whose version is `new` to an unused path. Across file systems it is copied, and the source stays.
     pub fn move_in(&self, from: &Path, path: &Path, new: FileVersion) -> io::Result<()> {
+        databases::check_unused(path)?;
         let source = trash::locate(from)?;
         match self.apply(FileChange::new(path, FileVersion::Absent, new), |entry| source.rename_new(entry)) {
             Err(error) if error.kind() == ErrorKind::CrossesDevices => self.copy_in(from, path),
@@ -468,6 +471,7 @@ impl UserFiles {
     ) -> io::Result<PathBuf> {
         let path = &change.path.0;
         let entry = open_for_change(path)?;
+        databases::check_unused(path)?;
         let before = entry.stamp()?;
         let backup_error = |error: io::Error| {
             io::Error::new(

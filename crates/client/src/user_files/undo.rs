@@ -5,7 +5,8 @@
 //! because a renamed file exists only under its new name, and a case-insensitive file system may treat both names as
 //! the same.
 //!
-//! What jobs have appended is [cut out](super::appends) instead, so that the lines of others stay.
+//! What jobs have appended is [cut out](super::appends) instead, so that the lines of others stay. The files
+//! of a database are restored together or not at all.
 //!
 //! Each invocation has one undo log. A run spans several invocations if it was resumed.
 
@@ -15,12 +16,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mutirao_files::local::set_mode;
+use mutirao_files::sqlite;
 
 use super::appends::{AppendedParts, InPlaceFailure, PartState};
 use super::directory::DirEntry;
 use super::log::{FileChange, LoggedAction, UndoLog, UndoLogHeader, UndoLogLine};
 use super::{
-    DirListingCache, FileVersion, OldVersionPolicy, UserFiles, canonical, delay_exit, links, locked, partial, trash,
+    DirListingCache, FileVersion, OldVersionPolicy, UserFiles, canonical, databases, delay_exit, links, locked,
+    partial, trash,
 };
 
 /// The batch or job whose changes are reverted.
@@ -357,7 +360,47 @@ fn plan_reversals<'a>(
         report.lost.extend(is_lost.then(|| path.to_path_buf()));
         !is_lost
     });
+    keep_databases_whole(changes, &mut reversals, &mut report);
     (reversals, sources, report)
+}
+
+/// Drops the reversals of each database that is in use, or of which only some files could be restored.
+fn keep_databases_whole(
+    changes: &[FileChange],
+    reversals: &mut BTreeMap<&Path, PathReversal<'_>>,
+    report: &mut UndoReport,
+) {
+    let latest = HashMap::<&Path, _>::from_iter(changes.iter().map(|change| (&*change.path.0, change.new)));
+    let has_log = |main: &Path| sqlite::LOGS.iter().any(|it| latest.contains_key(&*sqlite::member(main, it)));
+    let paths = reversals.keys().copied().chain(report.edited.iter().map(PathBuf::as_path));
+    let mut mains = BTreeSet::from_iter(paths.map(|path| sqlite::split(path).0));
+    mains.retain(|main| sqlite::is_database(main) || (!main.exists() && latest.contains_key(&**main) && has_log(main)));
+    for main in mains {
+        let files = sqlite::SUFFIXES.map(|suffix| sqlite::member(&main, suffix));
+        let [_, wal, journal, index] = &files;
+        // Any reader changes the index.
+        report.edited.retain(|path| path != index);
+        report.lost.retain(|path| path != index);
+        // A log that has gone since was folded into the main file.
+        let is_folded = |log: &&PathBuf| {
+            let was_left = latest.get(log.as_path()).is_some_and(|it| it.content().is_some_and(|it| it.size > 0));
+            was_left && main.exists() && reversals.get(log.as_path()).is_some_and(|it| it.found == FileVersion::Absent)
+        };
+        let has_commits =
+            sqlite::logs_of(&main).any(|(log, _)| !latest.contains_key(&*log)) || [wal, journal].iter().any(is_folded);
+        let is_edited = has_commits || report.edited.iter().any(|path| files.contains(path));
+        report.edited.retain(|path| !files.contains(path));
+        if let Err(error) = databases::check_unused(&main) {
+            report.failed.push((main, error));
+        } else if is_edited {
+            report.edited.push(main);
+        } else if !report.lost.iter().any(|path| files.contains(path)) {
+            continue;
+        }
+        for file in &files {
+            reversals.remove(file.as_path());
+        }
+    }
 }
 
 /// Reverts `changes`. The changes in `moved` are not reverted, but the old versions that they kept may be used to
@@ -414,6 +457,13 @@ fn revert_in_place(files: &UserFiles, path: &Path, changes: &[&FileChange], repo
 }
 
 fn revert_replacements(files: &UserFiles, changes: &[FileChange], moved: &[FileChange]) -> UndoReport {
+    // A reader of a database may leave an empty log where the old one belongs.
+    for FileChange { path, .. } in changes.iter().filter(|change| change.new == FileVersion::Absent) {
+        let is_empty = || path.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() == 0);
+        if sqlite::LOGS.contains(&sqlite::split(path).1) && is_empty() && databases::database_of(path).is_some() {
+            let _: io::Result<PathBuf> = files.remove(path, FileVersion::at(path), OldVersionPolicy::Trash);
+        }
+    }
     let (reversals, mut sources, mut report) = plan_reversals(changes, moved);
     let mut blocked = HashSet::new();
     for (path, reversal) in reversals.iter().rev().filter(|(_, it)| !it.found.matches(it.change.old)) {

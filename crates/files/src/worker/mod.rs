@@ -7,6 +7,7 @@
 //!
 //! A file's *stamp* is the metadata by which changes are detected.
 
+mod databases;
 mod input_tree;
 mod outputs;
 mod replacements;
@@ -22,6 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use databases::DatabaseFiles;
 pub use input_tree::InputTree;
 use mutirao_auth::nonce;
 use mutirao_os::{FileStamp, create_scratch_dir, nanoseconds_of, shows_changes};
@@ -33,8 +35,8 @@ use watch::{ChangeMonitor, ChangeWatch, Suspects};
 use crate::local::{self, remove_all, with_path};
 use crate::store::ObjectStore;
 use crate::{
-    FileEntry, KeepaliveFn, KeepaliveReader, LARGE_BYTES, ObjectHasher, ObjectSource, Tree, TreeNode, TreePath,
-    for_each_chunk,
+    FileEntry, KeepaliveFn, KeepaliveReader, LARGE_BYTES, Object, ObjectHasher, ObjectSource, Tree, TreeNode, TreePath,
+    for_each_chunk, sqlite,
 };
 
 /// The subdirectory of a run's directory that holds the job's files.
@@ -60,8 +62,10 @@ const CREATION_COST: u64 = 8 * SCAN_COST;
 /// The file that `$INPUT` points to: the input named `stdin`, or else the job's only input.
 pub fn main_input(tree: &Tree, datasets: &[TreePath]) -> Option<TreePath> {
     let has_dataset = |top: &TreePath| datasets.iter().any(|dataset| dataset.first() == *top);
-    let mut at_top =
-        tree.iter().filter(|(it, _)| it.depth() == 1 && !has_dataset(it) && it.top_level_name() != Some(PARAMS_FILE));
+    let is_log = |name: &TreePath| matches!(sqlite::split_name(name), (main, suffix) if !suffix.is_empty() && tree.get(&main).is_some());
+    let mut at_top = tree.iter().filter(|(it, _)| {
+        it.depth() == 1 && !has_dataset(it) && it.top_level_name() != Some(PARAMS_FILE) && !is_log(it)
+    });
     let only = if let (Some((only, _)), None) = (at_top.next(), at_top.next()) { Some(only.clone()) } else { None };
     [TreePath::parse(STDIN_FILE), only].into_iter().flatten().find(|it| matches!(tree.get(it), Some(TreeNode::File(_))))
 }
@@ -94,6 +98,8 @@ pub struct Checkout {
     root: PathBuf,
     /// The placed inputs by path. The empty path stands for [`FILES`] itself.
     placed: BTreeMap<TreePath, PlacedInput>,
+    /// For each database that was placed with a log, its files and its content.
+    databases: BTreeMap<TreePath, (DatabaseFiles, Object)>,
     /// The inputs of the latest run, and the outputs whose parent directories were created for it.
     inputs: InputTree,
     output_paths: Vec<TreePath>,
@@ -190,6 +196,7 @@ impl SpareCheckouts {
             store.ensure_space(bytes)?;
         }
         checkout.add(&missing, store, keepalive)?;
+        checkout.read_databases(missing.iter().map(|(name, _)| *name));
         for output in outputs {
             // If an input conflicts with this directory, the command will report the error itself.
             let _: io::Result<()> = checkout.add_directory(output.parent());
@@ -275,6 +282,7 @@ impl Checkout {
         Checkout {
             root: root.to_owned(),
             placed: BTreeMap::new(),
+            databases: BTreeMap::new(),
             inputs: InputTree::default(),
             output_paths: Vec::new(),
             watch: None,

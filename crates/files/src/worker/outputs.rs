@@ -115,6 +115,7 @@ impl Checkout {
         tops.iter().try_for_each(|top| walk_from(&dir, top, &mut visit))?;
         outputs.replacements = self.detects_replacements.then_some(replacements);
         outputs.deleted = unseen.iter().copied().filter(|name| !unseen.contains(&name.parent())).cloned().collect();
+        self.settle_databases(&mut outputs)?;
         if is_merged {
             // The client never merges package environments such as `.venv` back, so do not report their symlinks to an
             // interpreter as left behind.
@@ -259,7 +260,13 @@ impl RunOutputs {
         true
     }
 
-    fn add_file(&mut self, name: &TreePath, path: &Path, found: &Metadata, placed: Option<&PlacedInput>) -> bool {
+    pub(super) fn add_file(
+        &mut self,
+        name: &TreePath,
+        path: &Path,
+        found: &Metadata,
+        placed: Option<&PlacedInput>,
+    ) -> bool {
         let now = FileStamp::of(found);
         let before = placed.filter(|it| it.stamp.size_and_time() == now.size_and_time() && it.stamp.mode == now.mode);
         let is_allowed = |size| if size > self.max_bytes { Err(too_large("it", self.max_bytes)) } else { Ok(()) };

@@ -13,6 +13,7 @@ use mutirao_files::{Object, TreeNode};
 use super::plan::{MergePlan, MergePlanner, PlannedWrite};
 use super::report::MergeDifference;
 use crate::files::incidental::NamedPaths;
+use crate::user_files::databases::database_of;
 use crate::user_files::{PartialFile, locked};
 
 /// A longer file is not taken for a number.
@@ -42,6 +43,7 @@ impl MergePlanner<'_> {
             && stamp.is_some_and(|stamp| stamp.kind.is_file())
             && self.summary.is_replaced(name, &write.node) != Some(true)
             && !self.named.is_only_overwritten(name)
+            && database_of(&write.path).is_none()
             && !(write.is_present() && log.was_written_by(name, job, *found));
         let mut bases = if is_possible { log.possible_bases(name, job) } else { Vec::new() };
         bases.retain(|base| (1..file.content.size).contains(&base.size));

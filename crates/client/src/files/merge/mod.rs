@@ -9,7 +9,7 @@
 //!
 //! ```text
 //!   plan     decides what to do with each path, and finds conflicts;  commit: applies the plan
-//!   appends  which files have only grown
+//!   appends  which files have only grown;  databases: the files of one are merged together
 //!   symlinks  which links are followed, and which are replaced;  modes: the permissions of merged files
 //!   log      what the run has sent and changed;  forwarded: what each job has got of those before it
 //!   report   how the result differs from that of a local loop
@@ -20,6 +20,7 @@
 
 mod appends;
 mod commit;
+mod databases;
 mod forwarded;
 mod log;
 mod plan;
@@ -209,6 +210,9 @@ impl OutputMerge {
         let discarded = locked(&self.log).discarded.clone();
         deleted.retain(|name| !discarded.matches(name, name.to_path().is_ok_and(|path| path.is_dir())));
         discarded.remove_from(&mut tree);
+        if !is_ok {
+            databases::drop_logs(&mut tree);
+        }
         let named = &NamedPaths::of(job.line, locked(&self.log).project.as_ref());
         let origin = is_from_neighbour(&outputs.result);
         let modes = ModePolicy { keeps_read_only: attached.modes_kept, is_guest: origin != Some(false) };

@@ -108,7 +108,7 @@ pub(super) struct MergePlanner<'a> {
     removed_ids: HashSet<(u64, u64)>,
     /// The user's links that the job has replaced. Everything at or below them is new.
     replaced_links: HashSet<TreePath>,
-    plan: MergePlan,
+    pub plan: MergePlan,
 }
 
 impl<'a> MergePlanner<'a> {
@@ -169,6 +169,10 @@ impl<'a> MergePlanner<'a> {
                 self.plan_write(name, node, outputs)?;
             }
         }
+        if self.job.is_ok {
+            self.check_databases(outputs);
+            self.plan_log_removals(outputs);
+        }
         // Sort again, because a directory that a file replaces was added after its entries.
         self.plan.removals.sort_by(|one, other| one.name.cmp(&other.name));
         self.check_removed_directories();
@@ -181,7 +185,7 @@ impl<'a> MergePlanner<'a> {
         Ok(self.plan)
     }
 
-    fn add_difference(&mut self, difference: MergeDifference, path: PathBuf) {
+    pub(super) fn add_difference(&mut self, difference: MergeDifference, path: PathBuf) {
         let is_skipped = !self.job.is_ok && difference.is_obstacle();
         self.plan.differences.push((if is_skipped { MergeDifference::FromFailedJob } else { difference }, path));
     }
@@ -191,7 +195,7 @@ impl<'a> MergePlanner<'a> {
     }
 
     /// The version that another job wrote at this path, if this job did not see it.
-    fn concurrent_change(&self, name: &TreePath) -> Option<FileVersion> {
+    pub(super) fn concurrent_change(&self, name: &TreePath) -> Option<FileVersion> {
         locked(&self.merge.log).concurrent_change(name, self.job.id.as_str())
     }
 
@@ -316,7 +320,7 @@ impl<'a> MergePlanner<'a> {
         Ok(obstacle.is_none() && found == FileVersion::Directory)
     }
 
-    fn add_removal(
+    pub(super) fn add_removal(
         &mut self,
         name: &TreePath,
         path: PathBuf,

@@ -33,6 +33,7 @@ pub(super) enum MergeDifference {
     LinkOutside,
     ReplacementUnknown,
     Protected,
+    DatabaseInUse,
     Blocked,
     NotSent,
     Changed,
@@ -105,6 +106,10 @@ impl MergeDifference {
             MergeDifference::Protected => {
                 format!("jobs changed {names}, which you cannot write to; run `chmod u+w` to allow that")
             }
+            MergeDifference::DatabaseInUse => format!(
+                "jobs changed the SQLite database {names}, which a program here has open, so that its commits would be \
+                 lost. Close the database there, and run the jobs again"
+            ),
             MergeDifference::Blocked => {
                 format!("a link, a directory or another file is in the way of {names}; move it away")
             }
