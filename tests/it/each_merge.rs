@@ -359,6 +359,31 @@ fn a_failed_job_only_adds_files_until_a_retry_repairs_it() {
 }
 
 #[test]
+fn a_failed_jobs_log_replaces_that_of_the_last_success() {
+    let project = MergeProject::new();
+    let each = r#"$M "cat {} | tee {}.csv > {}.log; echo {} >> $PWD/../runs; ! grep -q bad {}" ::: a b"#;
+    project.sh(1, &format!("{each}; echo 5 > a; echo bad > b; {each}"));
+    assert_eq!(project.sh(0, "cat b.log b.csv"), "bad 2");
+    project.sh(0, &format!("rm ../runs; echo 3 > b; {each}"));
+    assert_eq!(project.sh(0, "cat b.log b.csv ../runs"), "3 3 b");
+    assert_contains(&project.sh(1, "$M ::: 'echo more >> b.log; false'"), r#"failed jobs to "b.log" were not merged"#);
+}
+
+#[test]
+fn outputs_are_older_than_an_edit_that_the_job_has_not_seen() {
+    let project = MergeProject::new();
+    project.sh(0, r#"touch -t 200101010000 a b d/c .git/config; $M ::: "echo edit > $PWD/a; cp a built""#);
+    project.sh(0, "test a -nt built -a built -nt b");
+    project.sh(0, "$M ::: 'cp a built' && test ! a -nt built");
+}
+
+#[test]
+fn no_folder_is_named_for_a_rejected_job_without_files() {
+    let output = MergeProject::new().sh(1, "$M ::: 'rm .git/config'");
+    assert!(output.contains("could not be merged") && !output.contains(".mutirao-conflicts"), "{output}");
+}
+
+#[test]
 fn an_update_keeps_and_counts_the_outputs_that_the_batch_no_longer_has() {
     let project = MergeProject::new();
     let update = r#"$M --batch x --update "cp {} {}.out; echo ran >> $PWD/../runs" :::"#;

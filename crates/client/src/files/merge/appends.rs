@@ -38,8 +38,7 @@ impl MergePlanner<'_> {
         let log = locked(&self.merge.log);
         let job = self.job.id.as_str();
         let keeps_mode = |sent| self.modes.merged(file, *base, *base, sent) == sent && !self.modes.refuses(file, *base);
-        let is_possible = self.job.is_ok
-            && base.mode().is_some_and(keeps_mode)
+        let is_possible = base.mode().is_some_and(keeps_mode)
             && stamp.is_some_and(|stamp| stamp.kind.is_file())
             && self.summary.is_replaced(name, &write.node) != Some(true)
             && !self.named.is_only_overwritten(name)
@@ -53,8 +52,14 @@ impl MergePlanner<'_> {
 }
 
 impl MergePlan {
-    /// Decides about the candidates, whose files are among the `downloads`.
-    pub(super) fn confirm_appends(&mut self, downloads: &HashMap<PathBuf, PartialFile>, named: &NamedPaths) {
+    /// Decides about the candidates, whose files are among the `downloads`. The appends of a job that has failed are
+    /// dropped, because its retry appends again.
+    pub(super) fn confirm_appends(
+        &mut self,
+        downloads: &HashMap<PathBuf, PartialFile>,
+        named: &NamedPaths,
+        is_ok: bool,
+    ) {
         for AppendCandidate { index, bases, otherwise } in std::mem::take(&mut self.append_candidates) {
             let write = &mut self.writes[index];
             if let Some(new) = downloads.get(&write.path).and_then(PartialFile::hidden)
@@ -67,6 +72,11 @@ impl MergePlan {
             } else {
                 self.differences.extend(otherwise.zip(write.name.to_path().ok()));
             }
+        }
+        if !is_ok {
+            let appended = self.writes.extract_if(.., |write| write.appends_to.is_some());
+            let paths = appended.filter_map(|write| write.name.to_path().ok());
+            self.differences.extend(paths.map(|path| (MergeDifference::FromFailedJob, path)));
         }
     }
 }

@@ -29,6 +29,8 @@ pub(super) struct MergeCommit<'a> {
     pub saved: &'a SavedOutputs,
     pub named: &'a NamedPaths,
     pub modes: ModePolicy,
+    /// Whether the job has succeeded.
+    pub is_ok: bool,
 }
 
 impl MergeCommit<'_> {
@@ -166,7 +168,8 @@ impl MergeCommit<'_> {
         for (write, is_edit) in self.plan.writes.iter().zip(edits) {
             let PlannedWrite { path, found, .. } = write;
             let was_own = write.earlier.is_some_and(|it| it.is_same_batch && (!it.is_edited || self.saved.is_update));
-            let is_own = !consumes_input && (write.base == FileVersion::Absent || was_own);
+            // A failed job's log must not count as a change of the inputs when the command is repeated.
+            let is_own = !self.is_ok || (!consumes_input && (write.base == FileVersion::Absent || was_own));
             let source = if is_own { FileSource::Written } else { FileSource::Input };
             let new = FileVersion::of(&write.node);
             let put = |change: &mut dyn FnMut() -> io::Result<()>| {
@@ -232,6 +235,7 @@ impl MergeCommit<'_> {
 
     fn old_version_policy(&self, write: &PlannedWrite, is_edit: bool) -> OldVersionPolicy {
         match write.earlier {
+            _ if !self.is_ok => OldVersionPolicy::Trash,
             Some(earlier) if earlier.is_edited && earlier.is_same_batch && self.saved.is_update => {
                 OldVersionPolicy::Beside("edited")
             }

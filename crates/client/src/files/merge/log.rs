@@ -7,12 +7,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 use std::{fs, io};
 
 use mutirao_files::listing::{escape, unescape};
 use mutirao_files::project::is_cache;
 use mutirao_files::scan::PathPatterns;
 use mutirao_files::{Object, TreePath};
+use mutirao_os::nanoseconds_of;
 use mutirao_wire::batch::digest;
 use mutirao_wire::project::ProjectSpec;
 use serde::{Deserialize, Serialize};
@@ -42,6 +44,9 @@ enum MergeLogLine {
         fingerprint: u64,
         digest: String,
         entries: Vec<(String, FileVersion)>,
+        /// The latest modification time among them, in Unix nanoseconds.
+        #[serde(default)]
+        newest: Option<i64>,
     },
     Changed {
         path: String,
@@ -99,6 +104,8 @@ pub(super) struct MergeLog {
     pub(super) discarded: PathPatterns,
     /// The version of each project file that was sent to the jobs.
     sent: BTreeMap<TreePath, FileVersion>,
+    /// Each of those files, with the time of the newest one that was sent with it.
+    pub(super) sent_times: Vec<(TreePath, i64)>,
     /// The last change of each path.
     merged: HashMap<TreePath, LastChange>,
     /// The jobs that an earlier invocation of the run submitted. See [`MergeLogLine::Kept`].
@@ -180,7 +187,9 @@ impl MergeLog {
             |name| inputs.source_of(name).is_some_and(|(input, _)| TreePath::from_path(input).is_some());
         let entries = inputs.scan.tree.iter().filter(|(name, _)| is_in_project(name));
         let entries = entries.map(|(name, node)| (escape(name), FileVersion::of(node))).collect();
-        self.add(MergeLogLine::Sent { fingerprint: fingerprint(&versions(inputs)), digest, entries });
+        let now = nanoseconds_of(SystemTime::now());
+        let newest = inputs.scan.tree.files().filter_map(|(_, file)| file.modified).max().map(|newest| newest.min(now));
+        self.add(MergeLogLine::Sent { fingerprint: fingerprint(&versions(inputs)), digest, entries, newest });
     }
 
     pub(super) fn record_change(&mut self, name: &TreePath, job: &str, to: FileVersion) {
@@ -244,20 +253,21 @@ impl MergeLog {
                 self.invocations += 1;
                 self.forwarded.on_resumed(self.history.keys());
                 self.sent.clear();
+                self.sent_times.clear();
                 self.merged.values_mut().for_each(|change| change.is_unsent = false);
                 self.kept.clear();
                 self.failed.clear();
             }
             MergeLogLine::Project(spec) => self.project = Some(Project::of_job(&spec)),
             MergeLogLine::Discards(patterns) => self.discarded = PathPatterns::new(&patterns).unwrap_or_default(),
-            MergeLogLine::Sent { fingerprint, digest, entries } => {
+            MergeLogLine::Sent { fingerprint, digest, entries, newest } => {
                 self.digests.insert(fingerprint, digest);
                 for (name, version) in entries.iter().filter_map(|(path, it)| Some((unescape(path)?, *it))) {
-                    if let FileVersion::File(content, _) = version
-                        && self.history.contains_key(&name)
-                        && !self.sent.contains_key(&name)
-                    {
-                        self.resent.entry(name.clone()).or_default().push((self.invocations, content));
+                    if let (FileVersion::File(content, _), false) = (version, self.sent.contains_key(&name)) {
+                        self.sent_times.extend(newest.map(|newest| (name.clone(), newest)));
+                        if self.history.contains_key(&name) {
+                            self.resent.entry(name.clone()).or_default().push((self.invocations, content));
+                        }
                     }
                     if self.forwarded.is_used() && self.history.contains_key(&name) && !self.sent.contains_key(&name) {
                         self.forwarded.set(name.clone(), version);
@@ -304,7 +314,7 @@ impl MergeLog {
     }
 
     /// The version that a job has got in place of the shared one: from its latest retry, or from the jobs before it.
-    fn amended(&self, name: &TreePath, job: &str) -> Option<FileVersion> {
+    pub(super) fn amended(&self, name: &TreePath, job: &str) -> Option<FileVersion> {
         let covers =
             |it: &&Amendment| it.jobs.contains(job) && it.tops.iter().any(|top| name == top || name.is_below(top));
         match self.amendments.iter().rfind(covers) {

@@ -1,6 +1,6 @@
 //! Merges the changes that each job made in its private directory into the current directory, for `each --output .`.
 //!
-//! A successful job is merged completely or not at all. For a failed job, only new files are merged. The files of a job
+//! A successful job is merged completely or not at all. For a failed job, only new files and logs are merged. The files of a job
 //! that cannot be merged go to [`CONFLICTS_DIR`]. Results are untrusted: nothing is changed in `.git`, and nothing
 //! outside the project except through the user's own symlinks.
 //!
@@ -12,6 +12,7 @@
 //!   appends  which files have only grown;  databases: the files of one are merged together
 //!   symlinks  which links are followed, and which are replaced;  modes: the permissions of merged files
 //!   log      what the run has sent and changed;  forwarded: what each job has got of those before it
+//!   times    keeps outputs older than later edits
 //!   report   how the result differs from that of a local loop
 //! ```
 //!
@@ -26,6 +27,7 @@ mod log;
 mod plan;
 mod report;
 mod symlinks;
+mod times;
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -44,6 +46,7 @@ use self::commit::{MergeAbort, MergeCommit};
 use self::log::MergeLog;
 use self::plan::{MergePlan, MergePlanner};
 use self::report::{MergeDifference, MergeDifferences};
+use self::times::LaterEdits;
 use super::SaveReport;
 use super::incidental::NamedPaths;
 use super::inputs::InputFiles;
@@ -62,6 +65,7 @@ pub struct OutputMerge {
     /// The merge log. It is unlocked during downloads, so that they do not delay submissions.
     log: Mutex<MergeLog>,
     differences: Mutex<MergeDifferences>,
+    edits: Mutex<LaterEdits>,
     /// The logs of the other unfinished runs, once they are needed.
     others: Mutex<Option<Vec<MergeLog>>>,
 }
@@ -218,14 +222,17 @@ impl OutputMerge {
         let modes = ModePolicy { keeps_read_only: attached.modes_kept, is_guest: origin != Some(false) };
         let mut plan = MergePlanner::new(self, job, saved, named, &attached, modes).plan(&mut tree, deleted)?;
         let candidates = plan.append_candidates.iter().map(|candidate| &plan.writes[candidate.index]);
-        let downloads = MergeCommit { plan: &plan, saved, named, modes }.download(outputs, candidates)?;
-        plan.confirm_appends(&downloads, named);
+        let downloads = MergeCommit { plan: &plan, saved, named, modes, is_ok }.download(outputs, candidates)?;
+        plan.confirm_appends(&downloads, named, is_ok);
+        self.backdate(id.as_str(), &mut plan);
         let plan = &plan;
         let lost = left_behind_message(outputs);
         let mut obstacles = Vec::from_iter(plan.differences.iter().filter(|(it, _)| it.is_obstacle()).cloned());
         let mut edited = None;
         if obstacles.is_empty() && (lost.is_none() || !is_ok) {
-            match (MergeCommit { plan, saved, named, modes }).run(outputs, downloads, || self.log_changes(id, plan)) {
+            match (MergeCommit { plan, saved, named, modes, is_ok })
+                .run(outputs, downloads, || self.log_changes(id, plan))
+            {
                 Ok(paths) => edited = Some(paths),
                 Err(MergeAbort::Obstacle(difference, path)) => obstacles.push((difference, path)),
                 Err(MergeAbort::Failed(error)) => return Err(error),
@@ -316,7 +323,10 @@ impl OutputMerge {
 
     /// Saves the files of a job that cannot be merged in its folder of [`CONFLICTS_DIR`].
     fn reject(&self, job: &JobToMerge<'_>, outputs: &Tree, saved: &SavedOutputs) -> io::Result<()> {
-        locked(&self.differences).rejected += 1;
+        let mut differences = locked(&self.differences);
+        differences.rejected += 1;
+        differences.has_kept_files |= !outputs.is_empty();
+        drop(differences);
         let folder =
             TreePath::from_path(&folder_of(Path::new(CONFLICTS_DIR), job.id)).ok_or(ErrorKind::InvalidFilename)?;
         job.outputs.save_entries(

@@ -375,6 +375,7 @@ impl<'a> MergePlanner<'a> {
         let is_protected = || is_dir_protected || self.is_read_only(&write);
         let bases = self.append_bases(&write);
         if !bases.is_empty()
+            && (self.job.is_ok || self.obstacle(&write).is_none())
             && !is_protected()
             && !self.is_off_limits(&write.path)
             && !self.is_guests_ignore_file(&write.path)
@@ -479,7 +480,7 @@ impl<'a> MergePlanner<'a> {
         let new = FileVersion::of(&write.node);
         let is_new = *base == FileVersion::Absent && (*found == FileVersion::Absent || write.is_present());
         let is_passed_through = *found == FileVersion::Directory && write.is_present();
-        if !self.job.is_ok && !is_new && !is_passed_through {
+        if !self.job.is_ok && !is_new && !is_passed_through && !self.replaces_log(write) {
             return Some(MergeDifference::Changed);
         }
         match self.concurrent_change(name) {
@@ -508,6 +509,16 @@ impl<'a> MergePlanner<'a> {
             }
             _ => Some(MergeDifference::NotSent),
         }
+    }
+
+    /// Whether the write puts a log in place of an older one. A failed job may do that, because its log says why it has
+    /// failed.
+    fn replaces_log(&self, write: &PlannedWrite) -> bool {
+        let (FileVersion::File(..), TreeNode::File(_), Ok(path)) = (write.found, &write.node, write.name.to_path())
+        else {
+            return false;
+        };
+        is_log(&path)
     }
 
     /// Decides what to report when another job has already written the same content to this path. Had the jobs run one
@@ -557,6 +568,16 @@ impl<'a> MergePlanner<'a> {
             }
         }
     }
+}
+
+/// Whether this relative path is named like a log: `log`, `fit.log`, `log.3`, `log-a.txt`, `fit.err` or `logs/a.txt`.
+fn is_log(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    let extension = path.extension().unwrap_or_default().to_string_lossy().to_lowercase();
+    let is_text = ["txt", "out"].contains(&&*extension) || extension.bytes().all(|byte| byte.is_ascii_digit());
+    let is_named = name.split(['.', '-', '_']).any(|word| ["log", "stderr"].contains(&word));
+    let is_among_logs = path.parent().is_some_and(|dir| dir.iter().any(|part| part == "log" || part == "logs"));
+    ["log", "err", "stderr", "rout"].contains(&&*extension) || (is_text && (is_named || is_among_logs))
 }
 
 pub(super) fn stamp_at(path: &Path) -> Option<FileStamp> {

@@ -155,6 +155,8 @@ pub(super) struct MergeDifferences {
     paths: BTreeMap<MergeDifference, BTreeSet<PathBuf>>,
     /// How many successful jobs were not merged.
     pub rejected: usize,
+    /// Whether any of them has returned files, which are then in [`CONFLICTS_DIR`].
+    pub has_kept_files: bool,
 }
 
 impl MergeDifferences {
@@ -203,11 +205,14 @@ impl MergeDifferences {
             list.push(difference.describe(paths, batch));
         }
         if self.rejected > 0 {
-            report.errors.push(format!(
-                "{} of the successful jobs could not be merged, so none of their changes were applied. Their files are \
-                 in {CONFLICTS_DIR}/JOB_ID",
+            let mut text = format!(
+                "{} of the successful jobs could not be merged, so none of their changes were applied",
                 self.rejected
-            ));
+            );
+            if self.has_kept_files {
+                text += &format!(". Their files are in {CONFLICTS_DIR}/JOB_ID");
+            }
+            report.errors.push(text);
         }
         report
     }
