@@ -16,12 +16,12 @@ use mutirao_wire::files::{ATTACHED_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_
 use mutirao_wire::setup::ORIGIN_BYTES;
 use mutirao_wire::{Json, MAX_JSON_BYTES};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::listing::{self, ListingMap};
 use crate::local::LocalObjects;
 use crate::project::PARENT;
-use crate::{Object, Tree, TreeNode, TreePath};
+use crate::{FileEntry, Object, Tree, TreeNode, TreePath};
 
 /// The maximum size of inlined outputs, including their listing. The master keeps results in memory.
 const MAX_INLINE_BYTES: u64 = 1024;
@@ -73,6 +73,9 @@ pub struct OutputsSummary {
     /// See [`OutputsSummary::deleted`]. The paths are escaped as in a listing.
     #[serde(default, skip_serializing)]
     deleted: Option<Vec<String>>,
+    /// See [`OutputsSummary::base_of`]. Each path is escaped as in a listing, and has its object and its mode.
+    #[serde(default, skip_serializing)]
+    bases: BTreeMap<String, (String, u32)>,
     /// See [`OutputsSummary::is_replaced`]. The paths are escaped as in a listing.
     #[serde(default, skip_serializing)]
     replaced: Option<HashSet<String>>,
@@ -158,6 +161,21 @@ impl OutputsSummary {
     /// not report them.
     pub fn deleted(&self) -> Option<Vec<TreePath>> {
         self.deleted.as_ref()?.iter().map(|path| listing::unescape(path)).collect()
+    }
+
+    /// Adds to a result's outputs summary the versions that the command got of the files it has changed, if they fit.
+    pub fn record_bases(result: &mut Json, bases: &[(TreePath, FileEntry)]) {
+        let entry =
+            |(name, file): &(_, FileEntry)| (listing::escape(name), json!([file.content.to_string(), file.mode]));
+        if !bases.is_empty() {
+            OutputsSummary::extend(result, "BASES", Value::Object(bases.iter().map(entry).collect()));
+        }
+    }
+
+    /// The file that the command found at a path that it has changed. `None` if there was none, or it is not reported.
+    pub fn base_of(&self, name: &TreePath) -> Option<FileEntry> {
+        let (content, mode) = self.bases.get(&listing::escape(name))?;
+        Some(FileEntry { mode: mode & 0o777, ..FileEntry::plain(Object::parse(content)?) })
     }
 
     /// Adds to a result's outputs summary which inputs the command has replaced, if that fits.
@@ -293,7 +311,6 @@ pub fn requested_output(tree: &Tree, result: &Json, path: &TreePath, is_only: bo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::FileEntry;
     use crate::tree::tests::{name, tree};
 
     #[test]

@@ -8,7 +8,7 @@
 
 use std::collections::HashSet;
 use std::io::{self, ErrorKind, Read, Seek};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use mutirao_core::DependencyJob;
 use mutirao_files::after::{DependencyHeader, DependencyLayout, DependencyOutcome, check_clashes};
@@ -98,6 +98,7 @@ pub(crate) struct DependencySpec {
     /// A cache key that two jobs share only if they have the same dependencies and the same right to read them.
     pub(crate) tag: String,
     pub(crate) take: Vec<String>,
+    pub(crate) edited: Vec<String>,
     pub(crate) params: Json,
 }
 
@@ -109,8 +110,18 @@ pub(crate) struct DependencyTree {
     tree: Tree,
     /// The paths that several dependencies have written.
     clashes: Vec<TreePath>,
-    /// Pins the tree's contents in the store.
-    _layout: Arc<(DependencyLayout, ObjectPin)>,
+    layout: Arc<StoredLayout>,
+}
+
+/// The outputs that all jobs with the same dependencies choose from.
+pub(crate) struct StoredLayout {
+    layout: DependencyLayout,
+    /// Identifies how the outputs change a job's inputs.
+    digest: Object,
+    /// Names the input trees that are known to need no change.
+    unaffected: Mutex<HashSet<String>>,
+    /// Pins the outputs in the store.
+    _pin: ObjectPin,
 }
 
 impl SharedFiles {
@@ -223,12 +234,12 @@ impl SharedFiles {
 
     pub(crate) fn dependency_tree(
         &self,
-        DependencySpec { job, tag, take, params }: &DependencySpec,
+        DependencySpec { job, tag, take, params, .. }: &DependencySpec,
         keepalive: KeepaliveFn<'_>,
     ) -> io::Result<Arc<DependencyTree>> {
         let selected = self.dependency_trees.get(&format!("{tag} {take:?}"), keepalive, || {
             let layout = self.layouts.get(tag, keepalive, || self.build_layout(job.clone(), keepalive))?;
-            let (tree, clashes) = layout.0.select_with_clashes(take)?;
+            let (tree, clashes) = layout.layout.select_with_clashes(take)?;
             let mut listings = ListingMap::new();
             let root = listing::write(&tree, &mut listings);
             Ok(DependencyTree {
@@ -237,44 +248,42 @@ impl SharedFiles {
                 contents: tree.files().map(|(_, file)| file.content).collect(),
                 tree,
                 clashes,
-                _layout: layout,
+                layout,
             })
         })?;
         check_clashes(params, &selected.tree, &selected.clashes).map(|()| selected)
     }
 
-    /// Returns the root hash of a modified input tree, in which files taken from dependencies replace any inputs with
-    /// the same paths. The master must do this itself, because on a clash, a worker keeps the input.
-    pub(crate) fn overlay_taken(
+    /// Returns the root of an input tree without the versions that the job's dependencies have replaced or deleted. The
+    /// master does this, because a worker only adds the outputs that the inputs lack.
+    pub(crate) fn overlay(
         &self,
         set: &str,
         root: Object,
-        taken: &DependencyTree,
+        dependencies: &DependencyTree,
+        edited: &[String],
         keepalive: KeepaliveFn<'_>,
     ) -> io::Result<Object> {
-        let folder = format!("taken {root} {}", taken.root);
+        let StoredLayout { layout, digest, unaffected, .. } = &*dependencies.layout;
+        let unaffected = || unaffected.lock().unwrap_or_else(PoisonError::into_inner);
+        let folder = format!("taken {root} {}", Object::of(format!("{digest} {edited:?}").as_bytes()));
+        if unaffected().contains(&folder) {
+            return Ok(root);
+        }
         if let Some(&[replaced]) = self.store.roots(set, &folder)?.as_deref() {
             return Ok(replaced);
         }
         let inputs = self.input_trees.get(&root.to_string(), keepalive, || self.store.tree(&[root], MAX_ENTRIES))?;
-        let names = taken.tree.files().map(|(name, _)| name).chain(&taken.clashes);
-        let shadowed = Vec::from_iter(names.filter(|name| inputs.get(name).is_some()));
-        if shadowed.is_empty() {
+        let Some(tree) = layout.combined.apply(&inputs, edited, &self.store)? else {
+            unaffected().insert(folder);
             return Ok(root);
-        }
-        let mut tree = Tree::clone(&inputs);
-        for name in shadowed {
-            tree.remove(name);
-            if let Some(node) = taken.tree.get(name) {
-                tree.insert(name.clone(), node.clone())?;
-            }
-        }
+        };
         let mut writer = self.store.writer(AccessScope::of(MASTER_SCOPE), &self.store.pin()?);
         let replaced = writer.add_tree(&tree)?;
         writer.record(&[Folder { set: set.to_owned(), folder, roots: vec![replaced] }]).map(|()| replaced)
     }
 
-    fn build_layout(&self, job: JobId, keepalive: KeepaliveFn<'_>) -> io::Result<(DependencyLayout, ObjectPin)> {
+    fn build_layout(&self, job: JobId, keepalive: KeepaliveFn<'_>) -> io::Result<StoredLayout> {
         let found = self.mailbox.query(move |transfers| {
             let view = transfers.host.view();
             view.after_of(&job).map(|_| mutirao_http::dependencies_of(view, &job, transfers.now))
@@ -295,10 +304,10 @@ impl SharedFiles {
                 return Err(refused(format!("the master lost outputs of the --after job {job}; run that job again")));
             }
             let outputs = location.map(|location| self.outputs(&location, &mut writer, keepalive)).transpose()?;
-            layout.add(&header, &outputs.unwrap_or_default())?;
+            layout.add(&header, &outputs.unwrap_or_default(), &self.store)?;
         }
         layout.finish(&self.store, &mut writer, keepalive)?;
-        Ok((layout, pin))
+        Ok(StoredLayout { digest: layout.combined.digest(), layout, unaffected: Mutex::default(), _pin: pin })
     }
 
     /// All objects reachable from each of these roots.
@@ -332,13 +341,17 @@ fn check_inputs(listing: &FolderListing) -> io::Result<()> {
 fn headers(dependencies: &[DependencyJob]) -> Vec<(DependencyHeader, Option<FolderRef>)> {
     let text = |json: &Option<Json>| json.as_ref().map_or("null", Json::as_str).to_owned();
     let mut headers = Vec::new();
-    for same_name in dependencies.chunk_by(|one, other| one.name == other.name) {
+    for same_name in dependencies.chunk_by(|one, other| (&one.name, one.is_earlier) == (&other.name, other.is_earlier))
+    {
         let width = same_name.len().to_string().len();
         for (dependency, number) in in_input_order(same_name).into_iter().zip(1..) {
             let header = DependencyHeader {
                 name: dependency.name.to_string(),
                 number: format!("{number:0width$}"),
                 job_id: dependency.job.job_id.to_string(),
+                batch: dependency.batch.as_ref().map(ToString::to_string),
+                follows: dependency.follows.iter().map(ToString::to_string).collect(),
+                is_earlier: dependency.is_earlier,
                 row: text(&dependency.row),
                 params: text(&dependency.params),
                 result: text(&dependency.job.result),
@@ -381,6 +394,9 @@ mod tests {
                 row,
                 files: None,
                 may_fail: false,
+                batch: None,
+                follows: Vec::new(),
+                is_earlier: false,
             }
         };
         let headers = headers(&[10, 1, 2, 3, 4, 5, 6, 7, 8, 9].map(dependency));

@@ -331,6 +331,9 @@ impl Transfers<'_> {
             }
             if request.action == LinkAction::Roots && self.host.view().after_of(&attempt.job_id).is_some() {
                 self.notify_file_event(attempt.clone(), FileEvent::RequestsInputs);
+                if let Some(why) = self.host.view().refused_inputs() {
+                    return Err(refused(why.to_owned()));
+                }
             }
             let is_at_neighbour = lender.is_some_and(|lender| self.is_neighbour(&lender) == Some(true));
             return self.inputs_of(&job.job_id, Some(InputsReader { attempt, is_at_neighbour })).ok_or_else(ended);
@@ -356,7 +359,8 @@ impl Transfers<'_> {
         let dependency_spec = match view.after_of(job) {
             Some(after) => {
                 let tag = view.dependencies_tag(job)? + &format_stable(" %", &[&after.methods]).0;
-                Some(DependencySpec { job: job.clone(), tag, take: after.take.clone(), params: view.params_of(job)? })
+                let (take, edited) = (after.take.clone(), after.edited.clone());
+                Some(DependencySpec { job: job.clone(), tag, take, edited, params: view.params_of(job)? })
             }
             None => None,
         };

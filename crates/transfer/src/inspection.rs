@@ -79,7 +79,8 @@ impl Transfers<'_> {
             // The job has no private directory, so answer with a placeholder set that has no inputs.
             return Ok(TransferGrant::Inspect { set: "_".to_owned(), dependency_spec: None, is_exact: true });
         };
-        let Some(take) = self.host.view().after_of(&job).map(|after| after.take.clone()) else {
+        let Some((take, edited)) = self.host.view().after_of(&job).map(|it| (it.take.clone(), it.edited.clone()))
+        else {
             return Ok(TransferGrant::Inspect { set, dependency_spec: None, is_exact: true });
         };
         self.notify_file_event(Attempt { job_id: job.clone(), attempt }, FileEvent::Inspected);
@@ -89,7 +90,7 @@ impl Transfers<'_> {
         // Omit the job's parameters. If the job failed because of a file name clash, including them would make this
         // request fail in the same way.
         let dependency_spec =
-            DependencySpec { tag: format!("inspected {job} {version}"), job, take, params: Json::null() };
+            DependencySpec { tag: format!("inspected {job} {version}"), job, take, edited, params: Json::null() };
         Ok(TransferGrant::Inspect { set, dependency_spec: Some(dependency_spec), is_exact })
     }
 

@@ -72,12 +72,11 @@ use std::time::Duration;
 
 use mutirao_auth::nonce;
 use mutirao_core::FileEvent;
-use mutirao_files::after::DependencyLayout;
 use mutirao_files::datasets::DatasetCache;
 use mutirao_files::link::LinkPool;
 use mutirao_files::local::remove_all;
 use mutirao_files::sets::PackedTree;
-use mutirao_files::store::{ObjectPin, ObjectStore};
+use mutirao_files::store::ObjectStore;
 use mutirao_files::worker::SpareCheckouts;
 use mutirao_files::{MemoCache, Object};
 use mutirao_service::setup::SetupCache;
@@ -143,7 +142,7 @@ struct SharedFiles {
     /// For each file tree, keyed by its root hash: a summary of its objects for the scheduler.
     contents: MemoCache<Vec<mutirao_core::InputContent>>,
     packed_trees: MemoCache<PackedTree>,
-    layouts: MemoCache<(DependencyLayout, ObjectPin)>,
+    layouts: MemoCache<folders::StoredLayout>,
     dependency_trees: MemoCache<folders::DependencyTree>,
     /// The input trees of jobs that take files from their dependencies (`TAKE`), keyed by root hash.
     input_trees: MemoCache<mutirao_files::Tree>,

@@ -250,11 +250,9 @@ impl ReadableTrees {
     ) -> io::Result<ReadableTrees> {
         let mut roots = shared.inputs(set, keepalive)?;
         let dependency_tree = dependency_spec.map(|it| shared.dependency_tree(it, keepalive)).transpose()?;
-        if let Some((dependency_spec, taken)) = dependency_spec.zip(dependency_tree.as_ref())
-            && !dependency_spec.take.is_empty()
-        {
+        if let Some((spec, dependencies)) = dependency_spec.zip(dependency_tree.as_ref()) {
             for root in &mut roots {
-                *root = shared.overlay_taken(set, *root, taken, keepalive)?;
+                *root = shared.overlay(set, *root, dependencies, &spec.edited, keepalive)?;
             }
         }
         Ok(ReadableTrees {

@@ -76,7 +76,7 @@ pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> CliResult {
             eprintln!("note: `{name}` is incomplete; see: {PROGRAM} batch show {name}");
         }
         batches.iter().filter_map(throttle_note).for_each(|note| eprintln!("note: {note}"));
-        own().filter_map(BatchView::warning).for_each(|warning| eprintln!("{warning}"));
+        own().filter_map(BatchView::why_outdated).for_each(|why| eprintln!("{why}"));
         batches.sort_by_key(|batch| std::cmp::Reverse(batch.age));
         let rows: Vec<_> = batches.iter().map(row).collect();
         let optional = [("FILES", !unfetched.is_empty()), ("OWNER", has_owners)];

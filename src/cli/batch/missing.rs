@@ -17,7 +17,8 @@ pub(super) struct BatchCompleteness {
     messages: Vec<String>,
     /// Whether some of the missing jobs may still arrive, so that waiting makes sense.
     pub(super) may_arrive: bool,
-    warning: Option<String>,
+    /// Why the results are outdated, if they are.
+    outdated: Option<String>,
 }
 
 impl BatchCompleteness {
@@ -28,7 +29,7 @@ impl BatchCompleteness {
         BatchCompleteness {
             messages: gaps.describe(name.as_str()),
             may_arrive: gaps.is_growing() || may_return,
-            warning: batch.and_then(BatchView::warning),
+            outdated: batch.and_then(BatchView::why_outdated),
         }
     }
 
@@ -41,11 +42,11 @@ impl BatchCompleteness {
         }
     }
 
-    /// Returns `code`, adjusted if jobs are missing.
+    /// Returns `code`, adjusted if jobs are missing or outdated.
     pub(super) fn exit_code(&self, code: u8) -> u8 {
         match code {
             exit::OK if self.may_arrive => exit::UNFINISHED,
-            exit::OK if !self.messages.is_empty() => exit::FAILURE,
+            exit::OK if !self.messages.is_empty() || self.outdated.is_some() => exit::FAILURE,
             code => code,
         }
     }
@@ -53,7 +54,7 @@ impl BatchCompleteness {
     /// Like [`BatchCompleteness::exit_code`], but also prints what is missing.
     pub(super) fn report(&self, code: u8) -> u8 {
         self.messages.iter().for_each(|message| eprintln!("error: the results are incomplete: {message}"));
-        self.warning.iter().for_each(|warning| eprintln!("{warning}"));
+        self.outdated.iter().for_each(|why| eprintln!("error: {why}"));
         self.exit_code(code)
     }
 }

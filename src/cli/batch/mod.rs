@@ -473,7 +473,7 @@ fn describe(batch: &BatchView, is_terminal: bool) -> String {
     lines.extend(throttle_note(batch));
     lines.extend(batch.held.as_ref().map(|why| format!("the batch {}", printable(why))));
     lines.extend(batch.gaps.describe(batch.name.as_str()).iter().map(|gap| format!("incomplete: {gap}")));
-    lines.extend(batch.warning());
+    lines.extend(batch.why_outdated());
     if batch.gaps.cut > 0 {
         let advice = format!("`{PROGRAM} batch results {} --output-dir DIR` names those jobs", batch.name);
         lines.push(format!(

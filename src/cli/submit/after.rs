@@ -62,7 +62,10 @@ pub(crate) fn master_of(to: &ToArgs, names: &[ServiceName]) -> Result<Address, S
                 eprintln!("note: {missing}");
             }
         }
-        batches.iter().filter_map(|batch| batch.warning()).for_each(|warning| eprintln!("{warning}"));
+        // The master refuses new jobs too, but an update that keeps all of its jobs sends none.
+        if let Some(why) = batches.iter().find_map(|batch| batch.why_outdated()) {
+            return Err(format!("nothing was submitted: {why}"));
+        }
         sizes.push(batches.first().map_or(1, |batch| total(&batch.counts)));
     }
     let mut masters = Vec::new();

@@ -7,6 +7,8 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::batch::assert_contains;
+use crate::each_merge::MergeProject;
 use crate::support::farm::TestMaster;
 use crate::support::keys::TestSecret;
 use crate::support::process::{TestProcess, command, succeeds};
@@ -78,7 +80,7 @@ fn a_pipeline_runs_on_lent_slots_after_a_restart_and_without_its_client() {
 }
 
 #[test]
-fn a_job_gets_long_and_binary_output_and_results_and_its_own_inputs_come_first() {
+fn a_job_gets_long_and_binary_output_and_results_and_files_in_place_of_its_own() {
     let master = TestMaster::start(&[]);
     let fixture = PipelineClient::at(&master);
     let _worker = worker_in(&fixture.directory, &master, "w", "2");
@@ -91,7 +93,7 @@ fn a_job_gets_long_and_binary_output_and_results_and_its_own_inputs_come_first()
         fixture.submit(&format!("--after b --after {writer} --after {nap} --input note shell.run -- sh -c '{script}'"));
     let text = printed(&master, &job);
     let lines = Vec::from_iter(text.lines().map(str::trim));
-    assert_eq!(lines[..3], ["108898", "own", "other"]);
+    assert_eq!(lines[..3], ["108898", "other", "other"]);
     let record: Value = serde_json::from_str(lines[3]).unwrap();
     assert_eq!(
         [&record["JOB_ID"], &record["PARAMS"], &record["FOLDER"]],
@@ -215,4 +217,23 @@ fn nobody_gets_outputs_that_its_token_does_not_let_it_read() {
     without_commands.fails(&format!("submit --after {of_ana} sleep"), "does not allow `shell.run`");
     without_commands
         .fails(r#"submit --after ana__b --wait sleep '{"ms":1}'"#, "may not read the outputs of `shell.run`");
+}
+
+#[test]
+fn a_projects_pipeline_gives_the_shells_answer_whatever_was_fetched_or_edited() {
+    let project = MergeProject::new();
+    let first = "$0 each --project --batch one --update --detach 'cp {} {}.1; rm -f junk' ::: a b";
+    let second = "$0 each --project --batch two --update --detach --after one 'cat ?.1 > {}' ::: sum";
+    let third = "$0 submit --project --after two -- sh -c 'test ! -e junk && cat a.1 sum > all'";
+    let run =
+        |edit: &str| project.sh(0, &format!("({edit} && {first} && {second} && {third}) >../log 2>&1 && cat all"));
+    assert_eq!(run("touch junk"), "1 1 2");
+    assert_eq!(run("$0 batch results one && $0 batch results two && echo 5 > a"), "5 5 2");
+
+    let refusal = project.sh(1, &format!("$0 batch results one; echo 6 > b; {second}"));
+    assert_contains(&refusal, "batch `one` is outdated, because its input");
+    let refusal = project.sh(1, &format!("{first}; $0 batch results one --wait; {third}"));
+    assert_contains(&refusal, "batch `two` is outdated, because an earlier step");
+    let edited = project.sh(0, "echo edited > a.1; $0 submit --project --after one -- cat a.1 b.1 2>../log");
+    assert_eq!(edited, "edited 6");
 }

@@ -12,7 +12,7 @@ fn write(fixture: &CliFixture, name: &str, text: &str) {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_mixed_batch_is_incomplete_and_an_outdated_one_gets_a_warning() {
+fn a_mixed_or_outdated_batch_is_refused() {
     let mut fixture = CliFixture::new(&[]);
     let _worker = fixture.worker("2");
     let prepare = |fixture: &CliFixture, text| {
@@ -34,8 +34,8 @@ fn a_mixed_batch_is_incomplete_and_an_outdated_one_gets_a_warning() {
     assert_contains(&fixture.exits(0, fit, "1\n2\n").1, "1 kept");
     assert_eq!(fixture.node("submit --batch report --after fit --wait -- cat after/fit.stdout"), "new\nnew\n");
     prepare(&fixture, "newer\n");
-    for line in ["batch results fit", "batch results report"] {
-        assert_contains(&fixture.exits(0, line, "").1, "is outdated");
+    for line in ["batch results fit", "batch results report", "submit --after report -- true"] {
+        assert_contains(&fixture.exits(1, line, "").1, "is outdated");
     }
 }
 

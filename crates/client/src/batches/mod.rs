@@ -40,8 +40,8 @@ impl Client {
     /// Lists all jobs of a batch, finished or not, in input order.
     ///
     /// Fails with [`Error::Refused`] and `WRONG_STATE` if the list would be incomplete: the batch is still being
-    /// submitted; results have expired, are lost or come from two versions of their dependencies; or a master with a
-    /// part of it is unavailable. An unknown batch is `NOT_FOUND`.
+    /// submitted; results have expired, are lost or do not come from the current outputs of their dependencies; or a
+    /// master with a part of it is unavailable. An unknown batch is `NOT_FOUND`.
     pub fn batch(&mut self, name: &ServiceName) -> Result<Vec<JobId>, Error> {
         let require_complete = |summary: BatchSummary| {
             let missing = Vec::from_iter(summary.merged().iter().flat_map(|(it, _)| it.gaps.describe(name.as_str())));
@@ -52,7 +52,9 @@ impl Client {
             }
         };
         let summary = require_complete(self.batch_summary(name)?)?;
-        summary.merged().iter().filter_map(|(batch, _)| batch.warning()).for_each(|warning| log::warn!("{warning}"));
+        if let Some(why) = summary.merged().iter().find_map(|(batch, _)| batch.why_outdated()) {
+            return Err(summary.refusal(ErrorCode::WrongState, why));
+        }
         summary.note(name).iter().for_each(|note| log::warn!("{note}"));
         let mut jobs = summary.jobs(&BatchQuery::first_page(name))?;
         // Jobs may have expired while they were listed.

@@ -7,16 +7,18 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
+use mutirao_files::Object;
 use mutirao_os::{create_scratch_dir, state_directory};
-use mutirao_wire::BatchName;
+use mutirao_wire::{BatchName, Json};
 use serde::{Deserialize, Serialize};
 
 use super::BatchPlan;
 use super::terminal::InheritedEnv;
 use crate::batches::{BatchComparison, JobIdentity};
+use crate::files::incidental::named_paths;
 use crate::files::inputs::InputFiles;
 
 /// The maximum number of files listed in a message.
@@ -45,6 +47,18 @@ struct RecordedInputs {
     first_digest: Option<String>,
     /// The working directory from which the run was submitted.
     directory: Option<String>,
+    /// The files that the commands or options of an update name, by their absolute paths.
+    #[serde(default)]
+    named: BTreeMap<String, NamedInput>,
+}
+
+/// A file that a job has certainly depended on.
+#[derive(Clone, Deserialize, Serialize)]
+pub(super) struct NamedInput {
+    pub content: Object,
+    pub modified: Option<i64>,
+    /// The digest of all inputs of such a job.
+    pub job_files: u64,
 }
 
 /// Compares the inputs of this run with those recorded for the batch's previous run.
@@ -68,9 +82,23 @@ fn fingerprints_of(inherited: &InheritedEnv) -> Fingerprints {
     inherited.fingerprints.iter().map(|(name, number)| (format!("${name}"), *number)).collect()
 }
 
+fn record_path(batch: &str) -> Option<PathBuf> {
+    Some(state_directory().ok()?.join("inputs").join(batch))
+}
+
+/// When jobs were last submitted to this batch from here.
+pub(super) fn last_run(batch: &str) -> Option<SystemTime> {
+    record_path(batch)?.metadata().ok()?.modified().ok()
+}
+
+/// The files that the last run of this batch has named, if that was an update.
+pub(super) fn named_inputs(batch: &BatchName) -> BTreeMap<String, NamedInput> {
+    load(batch).map(|(_, recorded)| recorded.named).unwrap_or_default()
+}
+
 /// The path of a batch's record, and the inputs that its last run stored there.
 fn load(batch: &BatchName) -> Option<(PathBuf, RecordedInputs)> {
-    let path = state_directory().ok()?.join("inputs").join(batch.as_str());
+    let path = record_path(batch.as_str())?;
     let recorded = serde_json::from_slice(&fs::read(&path).unwrap_or_default()).unwrap_or_default();
     Some((path, recorded))
 }
@@ -155,6 +183,30 @@ impl InputChanges {
         }
         let current = RecordedInputs { directory: self.current.directory.clone(), ..self.previous.clone() };
         InputChanges { path: self.path.clone(), current, ..InputChanges::default() }.store()
+    }
+
+    /// Records the input files that the next job's command names, or that are inputs by themselves.
+    pub(super) fn add_named(
+        &mut self,
+        job: JobIdentity,
+        params: &Json,
+        shared: Option<&InputFiles>,
+        own: Option<&InputFiles>,
+    ) {
+        if self.current.named.len() >= MAX_RECORDED || shared.or(own).is_none() {
+            return;
+        }
+        let in_command = named_paths(params, false);
+        let is_first = self.current.named.is_empty();
+        let by_option = own.into_iter().chain(is_first.then_some(shared).flatten()).flat_map(InputFiles::named_entries);
+        for name in in_command.iter().chain(by_option) {
+            if let Some((path, file)) = shared.into_iter().chain(own).find_map(|inputs| inputs.local_file(name))
+                && let Some(path) = path.to_str()
+            {
+                let input = NamedInput { content: file.content, modified: file.modified, job_files: job.files };
+                self.current.named.insert(path.to_owned(), input);
+            }
+        }
     }
 
     /// Stores this run's record, and deletes expired ones.

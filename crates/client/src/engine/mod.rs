@@ -38,6 +38,7 @@
 //! | `Client::update_batch` | `BatchPlan::start`, `BatchRun::submit_sequentially` | its error is the first refusal |
 //! | the bridge | `JobRelay` | calls arrive as finished lines, and each can be cancelled |
 
+mod after;
 mod changed_outputs;
 mod changes;
 pub mod checkpoints;
@@ -232,6 +233,12 @@ pub enum Error {
          one run, repeat that batch's command with --update"
     )]
     WrittenTwice(BatchName, TreePath),
+    /// The user has edited this input of this dependency batch since its last update.
+    #[error(
+        "nothing was submitted: batch `{0}` is outdated, because its input {1:?} has changed since it ran; repeat that \
+         batch's command with --update"
+    )]
+    InputEdited(BatchName, std::path::PathBuf),
     /// The batch has this job in `sh`. Keeping it may give another result than bash, and replacing it may repeat an edit.
     #[error(
         "the batch has this job in sh, but the default shell is bash, in which it may do something else; add --shell sh \
@@ -255,6 +262,7 @@ impl Error {
             | Error::NoWorkerInLab(_)
             | Error::KeptJobUnreadable(_)
             | Error::WrittenTwice(..)
+            | Error::InputEdited(..)
             | Error::RanInSh => AskError::Files(io::Error::other(self)),
         }
     }

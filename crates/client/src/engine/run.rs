@@ -14,6 +14,7 @@ use mutirao_wire::text::printable;
 use mutirao_wire::{Address, BatchName, JobId, JobOptions, Json, OPEN_PREFIX, ServiceName, Submit, is_shell};
 use uuid::Uuid;
 
+use super::after::{self, EditedOutputs};
 use super::changes::InputChanges;
 use super::terminal::{Selection, first_program};
 use super::variables::RunVariables;
@@ -122,6 +123,7 @@ pub struct BatchRun {
     pub(super) changes: InputChanges,
     /// The digests of the inputs and commands that the batch already has, until the user has agreed to repeat them.
     pub(super) earlier_inputs: HashSet<u64>,
+    edited_outputs: EditedOutputs,
     output_matcher: super::changed_outputs::OutputChangeMatcher,
     /// The batches that the user named, which other commands may refer to as soon as this one exits.
     named_batches: Vec<BatchName>,
@@ -193,6 +195,11 @@ impl BatchRun {
         if plan.settings.misses_edits {
             (plan.show)(EngineEvent::NoInputsToCompare);
         }
+        if let Some(dependencies) = &plan.options.after
+            && !plan.is_resumed()
+        {
+            after::check_inputs(&master, dependencies)?;
+        }
         let update = match (plan.mode, &plan.options.batch) {
             (BatchMode::Update(_), Some(batch)) => {
                 master.connect()?;
@@ -215,6 +222,7 @@ impl BatchRun {
         Ok(BatchRun {
             changes: InputChanges::of(&plan),
             earlier_inputs: HashSet::new(),
+            edited_outputs: EditedOutputs::default(),
             output_matcher: Default::default(),
             named_batches: plan.named_batches().cloned().collect(),
             plan,
@@ -334,6 +342,10 @@ impl BatchRun {
         }
         self.confirm_repetition(draft)?;
         draft.complete_setup(&self.plan);
+        if let Some(after) = &mut draft.options.after {
+            let shared = self.sharing.as_ref().map(|(sharing, _)| &sharing.shared).or(self.plan.shared.as_ref());
+            after.edited = self.edited_outputs.among(shared, draft.files.as_ref());
+        }
         let variables = selection.map(|selection| self.add_variables(draft, selection)).transpose()?.flatten();
         self.add_terminal(&mut draft.submit, &spec, variables)?;
         self.add_platform(draft, &spec);
@@ -491,6 +503,9 @@ impl BatchRun {
         let as_earlier = |job| self.output_matcher.identity(&mut self.master, job, (submit, spec), &identify);
         let identity = as_stored.or_else(|| versions.find_map(as_earlier)).unwrap_or(own);
         options.identity = own.to_name();
+        if is_update {
+            self.changes.add_named(identity, &submit.params, shared, files.as_ref());
+        }
         self.changes.add(identity, files.as_ref(), self.update.as_mut().map(|update| &mut update.comparison));
         Ok(self.update.as_mut().and_then(|update| update.comparison.match_job(identity, options.position())))
     }

@@ -133,7 +133,7 @@ impl BatchRun {
         for name in &self.plan.batches {
             let Ok(summary) = BatchSummary::fetch(&self.master, Some(name)) else { continue };
             let Some((batch, _)) = summary.merged().pop() else { continue };
-            let mut line = batch.warning();
+            let mut line = batch.why_outdated().map(|why| format!("warning: {why}"));
             if batch.gaps.is_mixed {
                 let own = BatchQuery {
                     key_prefix: (!self.plan.is_update()).then(|| run.to_owned()),

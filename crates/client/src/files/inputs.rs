@@ -199,6 +199,18 @@ impl InputFiles {
         &self.scan.tree
     }
 
+    /// The files and directories that the user named.
+    pub(crate) fn named_entries(&self) -> impl Iterator<Item = &TreePath> {
+        self.named.keys()
+    }
+
+    /// An input file, and the absolute path from which it was read.
+    pub(crate) fn local_file(&self, name: &TreePath) -> Option<(PathBuf, mutirao_files::FileEntry)> {
+        let TreeNode::File(file) = self.scan.tree.get(name)? else { return None };
+        let (input, within) = self.source_of(name).filter(|(input, _)| !is_dash(input))?;
+        Some((std::path::absolute(input).ok()?.components().chain(within.components()).collect(), *file))
+    }
+
     /// Whether this entry belongs to a dataset.
     pub(crate) fn is_dataset(&self, name: &TreePath) -> bool {
         self.scan.added_separately.iter().any(|top| name == top || name.is_below(top))

@@ -47,6 +47,7 @@ mod sinks;
 pub(crate) mod texts;
 pub mod upload;
 mod uploader;
+pub(crate) mod user_edits;
 
 use std::cell::{Cell, RefCell};
 use std::io;

@@ -33,7 +33,8 @@ pub enum FileEvent {
     /// The inputs arrived late, so the worker asks whether it should still start the attempt. After passing this event,
     /// get the answer from [`super::CoreView::is_running`].
     RequestsStart,
-    /// The worker asks which files the attempt gets from its dependencies.
+    /// The worker asks which files the attempt gets from its dependencies. After passing this event, see
+    /// [`super::CoreView::refused_inputs`].
     RequestsInputs,
     /// A user asks whether the job ran with the current outputs of its dependencies. After passing this event, get the
     /// answer from [`super::CoreView::inspected`].
@@ -61,6 +62,7 @@ pub(super) struct FileState {
     /// On a worker: the jobs whose inputs should be fetched in advance.
     pub(super) prefetches: Vec<mutirao_wire::JobOrder>,
     pub(super) inspected: Option<(u64, bool)>,
+    pub(super) refused_inputs: Option<String>,
     /// This master's disk is reported as full until this time.
     full_until: Time,
 }
@@ -95,7 +97,11 @@ impl JobHandler<'_> {
                 self.scheduler.on_installed(self.queue, attempt);
                 return self.queue.on_fetched(attempt);
             }
-            FileEvent::RequestsInputs => return self.queue.on_inputs_requested(&attempt.job_id, now),
+            FileEvent::RequestsInputs => {
+                self.queue.on_inputs_requested(&attempt.job_id, now);
+                self.files.refused_inputs = self.queue.why_inputs_are_outdated(&attempt.job_id, now);
+                return;
+            }
             FileEvent::Inspected => {
                 self.files.inspected = self.queue.batches_mut().compare_outputs(&attempt.job_id, now);
                 return;

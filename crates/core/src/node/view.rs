@@ -569,6 +569,11 @@ impl<'a> CoreView<'a> {
         self.node().files.inspected
     }
 
+    /// The answer to the last [`super::FileEvent::RequestsInputs`]: why the job must not get its dependencies' outputs.
+    pub fn refused_inputs(self) -> Option<&'a str> {
+        self.node().files.refused_inputs.as_deref()
+    }
+
     /// The parameters of a job.
     pub fn params_of(self, job: &JobId) -> Option<mutirao_wire::Json> {
         self.node().queue.params_of(self.node().queue.number(job)?)

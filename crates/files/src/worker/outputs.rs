@@ -172,6 +172,15 @@ impl Checkout {
         self.placed.contains_key(name) && name.to_path().is_ok_and(|path| self.dir().join(path).exists())
     }
 
+    /// The files that the run got at these paths.
+    pub fn inputs_at<'n>(&self, names: impl Iterator<Item = &'n TreePath>) -> Vec<(TreePath, FileEntry)> {
+        let input = |name: &TreePath| match self.placed.get(name)?.node {
+            TreeNode::File(file) => Some((name.clone(), file)),
+            _ => None,
+        };
+        names.filter_map(input).collect()
+    }
+
     /// Waits until any further write to an input is certain to change its stamp.
     pub fn wait_for_stable_stamps(&self) {
         std::thread::sleep(self.newest.map(|stamp| stamp.settles_in()).unwrap_or_default());

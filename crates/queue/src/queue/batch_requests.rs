@@ -27,7 +27,7 @@ impl Queue {
     pub fn list_batches(&mut self, query: &NamesQuery, now: Time) -> BatchesAnswer {
         let mut page = self.batches().summaries(query, now);
         for view in &mut page.batches {
-            view.is_outdated = Some(self.is_pipeline_outdated(&view.name, now));
+            view.is_outdated = Some(self.outdated_stage(&view.name, now).is_some());
             view.traffic = self.report().batch_transfer_progress(&view.name, now);
             view.gaps = self.batches().gaps_of(&view.name);
             view.throttle = self.shares().throttle(&view.name);

@@ -9,11 +9,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;
+use mutirao_wire::batch::describe_outdated;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
-use mutirao_wire::{BatchName, JobId, JobStatus, ServiceName};
+use mutirao_wire::{After, BatchName, JobId, JobStatus, ServiceName};
 
-use super::batches::VersionStamp;
+use super::batches::{VersionStamp, display_name};
 use super::job::{FinalState, Job, JobState};
 use super::signed_time::SignedTime;
 use super::{PastWait, Queue};
@@ -114,19 +115,59 @@ impl Queue {
         self.stamp_versions(stamp, now);
     }
 
-    /// Whether this batch or any batch upstream of it has outdated jobs.
-    pub(super) fn is_pipeline_outdated(&mut self, name: &BatchName, now: Time) -> bool {
+    /// A batch with outdated jobs, among this one and those upstream of it.
+    pub(super) fn outdated_stage(&mut self, name: &BatchName, now: Time) -> Option<BatchName> {
         let mut visited = BTreeSet::from([name.clone()]);
         let mut next = vec![name.clone()];
         while let Some(name) = next.pop() {
             let (is_outdated, stamps) = self.batches_mut().review_versions(&name);
             self.stamp_versions(stamps, now);
             if is_outdated {
-                return true;
+                return Some(name);
             }
             next.extend(self.batches().input_names(&name).filter(|name| visited.insert(name.clone())));
         }
-        false
+        None
+    }
+
+    /// Says which of these dependencies has results that are known to be outdated, and what to do. A job outside a batch
+    /// records no version, and is judged by its times only if `trusts_times`.
+    pub(super) fn why_outdated(
+        &mut self,
+        after: &After,
+        owner: Option<&str>,
+        trusts_times: bool,
+        now: Time,
+    ) -> Option<String> {
+        after.names.iter().find_map(|name| {
+            let Some(number) = self.batches().named_job(name) else {
+                // An update of the batch is under way, or its gaps say what is wrong.
+                let gaps = self.batches().gaps_of(name);
+                if gaps.is_mixed || !gaps.open.is_empty() {
+                    return None;
+                }
+                let stage = self.outdated_stage(name, now)?;
+                return Some(describe_outdated(&format!("batch `{}`", display_name(&stage, owner))));
+            };
+            let job = self.table.get(number).filter(|job| job.status() == Some(JobStatus::Ok))?;
+            if let Some(batch) = job.displaced_from().map(|batch| display_name(batch, owner)) {
+                return Some(format!("an update has removed job {name} from batch `{batch}`; use --after {batch}"));
+            }
+            if job.batch().is_none() && !trusts_times {
+                return None;
+            }
+            let id = self.ids.id(number);
+            let (_, is_current) = self.batches_mut().compare_outputs(&id, now)?;
+            (!is_current).then(|| describe_outdated(&format!("job {name}")))
+        })
+    }
+
+    /// Says why a starting job must not get its dependencies' outputs, if they became outdated while it waited.
+    pub fn why_inputs_are_outdated(&mut self, job: &JobId, now: Time) -> Option<String> {
+        let job = self.table.get(self.number(job)?)?;
+        let (after, owner) = (job.after()?.clone(), job.owner().map(str::to_owned));
+        // The times of replicas are not exact, and a mistake here would fail a job that nobody is watching.
+        self.why_outdated(&after, owner.as_deref(), false, now)
     }
 
     #[inline]

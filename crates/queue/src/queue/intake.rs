@@ -166,6 +166,12 @@ impl Queue {
         // Skip these checks for a replica, which may arrive before the replicas of its dependencies.
         if let Some(extras) = extras.as_mut().filter(|extras| extras.stored.original.is_none()) {
             self.batches().prepare_dependencies(&submit, &mut extras.stored.options)?;
+            if let JobOptions { after: Some(after), owner, .. } = &extras.stored.options
+                && let Some(why) = self.why_outdated(after, owner.as_deref(), true, now)
+            {
+                let error = refusal(JobTask::Submit, ErrorCode::WrongState, why + "; nothing was accepted");
+                return Err(ErrorAnswer { retry: false, ..error });
+            }
             self.prepare_checkpoint(&submit, &mut extras.stored.options)?;
         }
         let options = extras.as_ref().map(|extras| &extras.stored.options);

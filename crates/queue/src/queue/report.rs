@@ -48,6 +48,11 @@ pub struct DependencyJob {
     pub files: Option<ServiceName>,
     /// Whether the dependency is in `AFTER_ANY`, and so is allowed to fail.
     pub may_fail: bool,
+    pub batch: Option<BatchName>,
+    /// The jobs and batches that this job has waited for.
+    pub follows: Vec<ServiceName>,
+    /// Whether the job is of an earlier stage, which `AFTER` does not name.
+    pub is_earlier: bool,
 }
 
 impl Queue {
@@ -223,11 +228,17 @@ impl<'q> QueueReport<'q> {
                 params: member.params.clone(),
                 row: member.options().and_then(|options| options.row.clone()),
                 files: member.options().and_then(|options| options.files.clone()),
-                may_fail: after.any.contains(name),
+                may_fail: after.may_fail(name),
+                batch: member.batch().cloned(),
+                follows: member.after().into_iter().flat_map(|after| after.awaited().cloned()).collect(),
+                is_earlier: !after.names.contains(name),
             })
         };
-        let of_name =
-            |name| self.batches.dependency_jobs(name).into_iter().filter_map(move |member| describe(name, member));
-        after.names.iter().flat_map(of_name).collect()
+        let members = |name| self.batches.dependency_jobs(name).into_iter().map(move |member| (name, member));
+        // A stranger may have taken the name of an earlier stage that was removed.
+        let direct = after.names.iter().flat_map(members).map(|(_, (_, member))| member.owner());
+        let owners = BTreeSet::from_iter(direct.chain([job.owner()]));
+        let readable = after.awaited().flat_map(members).filter(|(_, (_, member))| owners.contains(&member.owner()));
+        readable.filter_map(|(name, member)| describe(name, member)).collect()
     }
 }

@@ -322,8 +322,11 @@ pub(super) fn translate_answer(answer: &mut Body, user: Option<&UserClaims>) {
         (Body::RecordsAnswer(page), _) => {
             for job in &mut page.jobs {
                 job.key = job.key.as_deref().map(|key| shown_key(key).to_owned());
-                let awaited =
-                    job.options.after.iter_mut().flat_map(|after| after.names.iter_mut().chain(&mut after.any));
+                let awaited = job
+                    .options
+                    .after
+                    .iter_mut()
+                    .flat_map(|it| it.names.iter_mut().chain(&mut it.any).chain(&mut it.earlier));
                 for batch in job.options.batch.iter_mut().chain(awaited) {
                     *batch = user.and_then(|user| user.shown_name(batch)).unwrap_or_else(|| batch.clone());
                 }

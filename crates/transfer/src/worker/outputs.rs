@@ -124,7 +124,10 @@ pub(super) fn deliver(
                 None if expected.is_empty() || may_edit_inputs(expected, checkout) => {}
                 None => OutputsSummary::record_replacements(result, &Replacements::default()),
             }
-            if !is_merged {
+            if is_merged {
+                let changed = outputs.tree.files().map(|(name, _)| name).chain(&deleted);
+                OutputsSummary::record_bases(result, &checkout.inputs_at(changed));
+            } else {
                 OutputsSummary::record_new_modes(result, &outputs.with_new_mode);
             }
         }

@@ -39,6 +39,13 @@ pub struct After {
     /// `AFTER_AS`: the submitter's names for batches that are stored under different names. A lab's master adds it.
     #[doc(hidden)]
     pub aliases: Vec<BatchAlias>,
+    /// `AFTER_EARLIER`: for a job in a project, the jobs and batches of the stages before `names`, whose files it gets
+    /// too. A client's value is ignored.
+    #[doc(hidden)]
+    pub earlier: Vec<ServiceName>,
+    /// `AFTER_EDITED`: marks of the outputs that the user has edited. The job keeps its own input in their place.
+    #[doc(hidden)]
+    pub edited: Vec<String>,
 }
 
 impl After {
@@ -59,8 +66,21 @@ impl After {
         names.sort();
         names.dedup();
         (!names.is_empty()).then(|| {
-            Box::new(After { names, any, jobs: 0, methods: None, take: Vec::new(), seen: None, aliases: Vec::new() })
+            let (take, aliases, earlier, edited) = Default::default();
+            Box::new(After { names, any, jobs: 0, methods: None, take, seen: None, aliases, earlier, edited })
         })
+    }
+
+    /// Everything that the job waits for: `names`, and then `earlier`.
+    #[doc(hidden)]
+    pub fn awaited(&self) -> impl Iterator<Item = &ServiceName> {
+        self.names.iter().chain(&self.earlier)
+    }
+
+    /// Whether the jobs of this name only need to finish. Whether an earlier stage must succeed is up to the next one.
+    #[doc(hidden)]
+    pub fn may_fail(&self, name: &ServiceName) -> bool {
+        self.any.contains(name) || !self.names.contains(name)
     }
 
     /// The submitter's name for `batch`, if an alias is recorded.
@@ -84,15 +104,15 @@ impl After {
     #[doc(hidden)]
     pub fn size(&self) -> usize {
         let texts = self
-            .names
-            .iter()
+            .awaited()
             .chain(&self.any)
             .map(ServiceName::as_str)
             .chain(self.methods.iter().flatten().map(String::as_str));
         // Any character of a pattern may need an escape.
-        let take: usize = self.take.iter().map(|pattern| crate::Json::string(pattern).as_str().len() + 1).sum();
+        let take: usize =
+            self.take.iter().chain(&self.edited).map(|pattern| crate::Json::string(pattern).as_str().len() + 1).sum();
         let aliases = self.aliases.len() * (2 * crate::MAX_NAME_BYTES + 40);
-        texts.map(|text| text.len() + 3).sum::<usize>() + take + aliases + 80
+        texts.map(|text| text.len() + 3).sum::<usize>() + take + aliases + 120
     }
 }
 
@@ -119,6 +139,8 @@ codec! {
             let Some(mut after) = After::with_any(names, any.unwrap_or_default()) else { return Ok(None) };
             after.seen = maybe(parts, "AFTER_SEEN")?;
             after.aliases = maybe(parts, "AFTER_AS")?.unwrap_or_default();
+            after.earlier = maybe(parts, "AFTER_EARLIER")?.unwrap_or_default();
+            after.edited = maybe(parts, "AFTER_EDITED")?.unwrap_or_default();
             after.jobs = maybe(parts, "AFTER_JOBS")?.unwrap_or_default();
             after.methods = maybe(parts, "AFTER_METHODS")?;
             let patterns = |json: &str| Vec::<String>::read_json(json).filter(|all| all.len() <= MAX_AFTER);
@@ -133,6 +155,8 @@ codec! {
             let object = <Sparse as Codec<Vec<ServiceName>>>::write(&after.any, "AFTER_ANY", object);
             let object = object.maybe("AFTER_SEEN", after.seen.as_ref().map(ServiceName::as_str));
             let object = <Sparse as Codec<Vec<BatchAlias>>>::write(&after.aliases, "AFTER_AS", object);
+            let object = <Sparse as Codec<Vec<ServiceName>>>::write(&after.earlier, "AFTER_EARLIER", object);
+            let object = <Sparse as Codec<Vec<String>>>::write(&after.edited, "AFTER_EDITED", object);
             let object = Sparse::write(&after.jobs, "AFTER_JOBS", object);
             let object = <Sparse as Codec<Vec<String>>>::write(&after.take, "TAKE", object);
             <PlainCodec as Codec<Option<Vec<String>>>>::write(&after.methods, "AFTER_METHODS", object)

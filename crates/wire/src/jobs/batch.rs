@@ -330,18 +330,22 @@ impl Gaps {
 }
 
 impl crate::BatchView {
-    /// A warning if the batch's results are consistent with each other, but not with the current outputs of its
+    /// Says so if the batch's results are consistent with each other, but not with the current outputs of its
     /// dependencies.
     #[doc(hidden)]
-    pub fn warning(&self) -> Option<String> {
-        (self.is_outdated == Some(true) && !self.gaps.is_mixed && !self.gaps.is_growing()).then(|| {
-            format!(
-                "warning: batch `{}` is outdated, because an earlier step has changed since it ran; run the steps \
-                 again with --update",
-                self.name
-            )
-        })
+    pub fn why_outdated(&self) -> Option<String> {
+        let is_outdated = self.is_outdated == Some(true) && !self.gaps.is_mixed && !self.gaps.is_growing();
+        is_outdated.then(|| describe_outdated(&format!("batch `{}`", self.name)))
     }
+}
+
+/// The message for a job or batch whose results predate a change to its dependencies.
+#[doc(hidden)]
+pub fn describe_outdated(subject: &str) -> String {
+    format!(
+        "{subject} is outdated, because an earlier step has changed since it ran; run the steps again in order, with \
+         --update"
+    )
 }
 
 impl OpenMark {

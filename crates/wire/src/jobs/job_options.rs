@@ -42,7 +42,7 @@ declare! {
         pub row: Option<Json> = "ROW" as UnboundedJson,
         /// `AFTER`: the job's dependencies. These jobs and batches must succeed first, and the job receives their
         /// outputs.
-        pub after: Option<Box<After>> = "AFTER" | "AFTER_ANY" | "AFTER_SEEN" | "AFTER_AS" | "AFTER_JOBS" | "AFTER_METHODS" | "TAKE" as DependencyFields,
+        pub after: Option<Box<After>> = "AFTER" | "AFTER_ANY" | "AFTER_SEEN" | "AFTER_AS" | "AFTER_EARLIER" | "AFTER_EDITED" | "AFTER_JOBS" | "AFTER_METHODS" | "TAKE" as DependencyFields,
         /// `OWNER`: the user who submitted the job. For a caller with a token, the master sets it to the token's
         /// subject.
         pub owner: Option<String> = "OWNER" as IdString,
@@ -191,7 +191,8 @@ mod tests {
         };
         assert!(matches!(decode("TREE", "true"), Ok(Body::Submit(submission)) if submission.options.tree));
         // These keys only qualify `AFTER`, and mean nothing without it.
-        let qualifiers = ["AFTER_SEEN", "AFTER_AS", "AFTER_JOBS", "AFTER_METHODS", "TAKE"];
+        let qualifiers =
+            ["AFTER_SEEN", "AFTER_AS", "AFTER_EARLIER", "AFTER_EDITED", "AFTER_JOBS", "AFTER_METHODS", "TAKE"];
         let keys = <JobOptions as crate::declaration::declare::Declared>::KEYS;
         for key in keys.iter().filter(|key| !qualifiers.contains(key)) {
             let is_ignored = matches!(decode(key, r#""a""#), Ok(Body::Submit(job)) if job.stated_options().is_none());

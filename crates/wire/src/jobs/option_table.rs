@@ -208,9 +208,9 @@ mod tests {
     #[test]
     fn every_field_of_the_options_has_a_row_unless_users_cannot_set_it() {
         // The client or the master sets these. `LAB_ONLY` applies to a whole run, so that no line of a job file can
-        // leave the lab unasked. The last five only qualify `AFTER`.
+        // leave the lab unasked. The last seven only qualify `AFTER`.
         let internal = "BATCH_OWNER FILES TREE LAB_ONLY ROW OWNER IDENTITY VARIABLES AFTER_SEEN AFTER_AS AFTER_JOBS \
-            AFTER_METHODS TAKE";
+            AFTER_METHODS AFTER_EARLIER AFTER_EDITED TAKE";
         for key in JobOptions::KEYS {
             let rows = JOB_OPTIONS.iter().filter(|option| option.key == *key).count();
             assert_eq!(rows, usize::from(!internal.split(' ').any(|word| word == *key)), "{key}");

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Dependencies in `AFTER_ANY` only have to finish. If its dependencies change, a job that has not started is blocked
-//! again.
+//! again. A job in a project also depends on the *earlier stages*: whatever its dependencies have depended on.
 //!
 //! A job stays at its gate until it is OK, CANCELLED or removed. Its dependencies are retained until then, because each
 //! attempt needs their outputs. `Queue::open_gates` must be called after each input.
@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::cause::Cause;
+use mutirao_wire::command::CommandSpec;
 use mutirao_wire::{
     After, BatchName, ErrorAnswer, ErrorCode, JobId, JobOptions, JobStatus, JobTask, MAX_JSON_BYTES, ServiceName,
     Submit,
@@ -41,7 +42,7 @@ pub(super) type DependencyCondition = (ServiceName, bool);
 pub(super) type GateKey = Arc<[DependencyCondition]>;
 
 pub(super) fn gate_key(after: &After) -> GateKey {
-    after.names.iter().map(|name| (name.clone(), after.any.contains(name))).collect()
+    after.awaited().map(|name| (name.clone(), after.may_fail(name))).collect()
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -141,7 +142,7 @@ pub(crate) fn display_name<'n>(name: &'n ServiceName, owner: Option<&str>) -> &'
 
 impl<'q> BatchReader<'q> {
     /// The job that a name in `AFTER` refers to, even if it no longer exists. `None` if the name refers to a batch.
-    fn named_job(&self, name: &ServiceName) -> Option<JobNumber> {
+    pub(crate) fn named_job(&self, name: &ServiceName) -> Option<JobNumber> {
         self.ids.number_of(&JobId::new(name.as_str())?)
     }
 
@@ -186,10 +187,10 @@ impl<'q> BatchReader<'q> {
         all
     }
 
-    /// Returns `names` and their transitive dependencies, breadth first. Stops once it has found `limit` names.
-    fn upstream(&self, names: &'q [ServiceName], limit: usize) -> Vec<&'q ServiceName> {
-        let mut found = Vec::from_iter(names);
-        let mut seen = BTreeSet::from_iter(names);
+    /// Returns the names in `after` and their transitive dependencies, breadth first. Stops once it has found `limit` names.
+    fn upstream(&self, after: &'q After, limit: usize) -> Vec<&'q ServiceName> {
+        let mut found = Vec::from_iter(after.awaited());
+        let mut seen = BTreeSet::from_iter(after.awaited());
         let mut next = 0;
         while let Some(name) = found.get(next).copied().filter(|_| found.len() < limit) {
             next += 1;
@@ -202,10 +203,27 @@ impl<'q> BatchReader<'q> {
                 .into_iter()
                 .flat_map(BTreeMap::keys)
                 .flat_map(|key| key.iter().map(|it| &it.0));
-            let awaited = of_job.into_iter().flat_map(|after| &after.names).chain(of_batch);
+            let awaited = of_job.into_iter().flat_map(After::awaited).chain(of_batch);
             found.extend(awaited.take(limit).filter(|name| seen.insert(*name)));
         }
         found
+    }
+
+    /// The jobs and batches that those in `names` depend on, directly or not, as far as this master still has them.
+    fn earlier_stages(&self, names: &[ServiceName], own_batch: Option<&BatchName>) -> Vec<ServiceName> {
+        let mut found = BTreeSet::from_iter(names.iter().chain(own_batch).cloned());
+        let mut next = names.to_vec();
+        while let Some(name) = next.pop() {
+            let job = self.named_job(&name).and_then(|number| self.table.get(number));
+            let of_job = job.and_then(Job::after).into_iter().flat_map(|after| after.names.iter().cloned());
+            let unfinished = self.gates.by_batch.get(&name).into_iter().flat_map(BTreeMap::keys);
+            let of_batch = unfinished.flat_map(|key| key.iter().map(|it| it.0.clone())).chain(self.input_names(&name));
+            next.extend(of_job.chain(of_batch).filter(|name| found.insert(name.clone())));
+        }
+        let exists = |name: &ServiceName| {
+            self.dependency_progress(&[(name.clone(), true)]).jobs > 0 || !self.gaps_of(name).open.is_empty()
+        };
+        found.into_iter().filter(|name| !names.contains(name) && Some(name) != own_batch && exists(name)).collect()
     }
 
     /// Validates a new job's dependencies (`AFTER`), and fills in the options derived from them. An error refuses the
@@ -216,6 +234,9 @@ impl<'q> BatchReader<'q> {
         let refuse = |code, detail: String| {
             Err(ErrorAnswer { retry: false, ..refusal(JobTask::Submit, code, detail + "; nothing was accepted") })
         };
+        let is_in_project = CommandSpec::parse(&submit.params).project.is_some();
+        after.earlier =
+            if is_in_project { self.earlier_stages(&after.names, options.batch.as_ref()) } else { Vec::new() };
         let row = options.row.as_ref().map_or(0, |row| row.as_str().len());
         if submit.params.as_str().len() + row + after.size() > MAX_JSON_BYTES {
             return refuse(
@@ -223,8 +244,8 @@ impl<'q> BatchReader<'q> {
                 format!("the job is too large: `PARAMS` and `AFTER` have more than {MAX_JSON_BYTES} bytes"),
             );
         }
-        for name in &after.names {
-            let progress = self.dependency_progress(&[(name.clone(), after.any.contains(name))]);
+        for name in after.awaited() {
+            let progress = self.dependency_progress(&[(name.clone(), after.may_fail(name))]);
             let text = display_name(name, owner);
             let gaps = self.gaps_of(name);
             if gaps.needs_update() && gaps.open.is_empty() {
@@ -245,7 +266,7 @@ impl<'q> BatchReader<'q> {
         // Nothing depends on a new job's id yet, so a cycle can only pass through its batch.
         if let Some(batch) = &options.batch
             && (after.names.contains(batch)
-                || self.gates.awaited.contains_key(batch) && self.upstream(&after.names, usize::MAX).contains(&batch))
+                || self.gates.awaited.contains_key(batch) && self.upstream(after, usize::MAX).contains(&batch))
         {
             let batch = display_name(batch, owner);
             let detail = format!("the job would wait for its own batch `{batch}`, directly or through other jobs");
@@ -286,7 +307,7 @@ impl<'q> BatchReader<'q> {
         let job = self.table.get(number)?;
         let after = job.after()?;
         // The root cause may be several steps upstream in the pipeline.
-        for name in self.upstream(&after.names, MAX_EXPLAINED) {
+        for name in self.upstream(after, MAX_EXPLAINED) {
             let gaps = self.gaps_of(name);
             let is_stuck = !gaps.is_growing() && (gaps.needs_update() || !gaps.open.is_empty());
             let missing = is_stuck.then(|| gaps.describe(display_name(name, job.owner())).swap_remove(0));
@@ -489,9 +510,9 @@ impl BatchEditor<'_> {
         let key = gate_key(after);
         let progress = self.reader().dependency_progress(&key);
         if self.gates.is_restoring || progress.is_cancelled {
-            self.gates.changed.extend(after.names.iter().cloned());
+            self.gates.changed.extend(after.awaited().cloned());
         } else if progress.is_done() && progress.jobs >= after.jobs {
-            for name in &after.names {
+            for name in after.awaited() {
                 self.gates.awaited.entry(name.clone()).and_modify(|awaited| awaited.has_released = true);
             }
             return false;

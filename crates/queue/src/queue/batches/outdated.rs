@@ -9,7 +9,7 @@ use mutirao_state_machine::JobNumber;
 use mutirao_wire::batch::digest;
 use mutirao_wire::files::ATTACHED_FIELD;
 use mutirao_wire::time::Time;
-use mutirao_wire::{JobId, ServiceName};
+use mutirao_wire::{After, JobId, ServiceName};
 
 use super::BatchEditor;
 use super::dependencies::{DependencyCondition, gate_key};
@@ -123,7 +123,7 @@ impl BatchEditor<'_> {
         // A job outside a batch stores no version, so check that its dependencies ended before it started. The margin
         // of 20 ms covers the rounding of stored times.
         let after = job.after()?;
-        let members = Vec::from_iter(after.names.iter().flat_map(|name| self.reader().dependency_jobs(name)));
+        let members = Vec::from_iter(after.awaited().flat_map(|name| self.reader().dependency_jobs(name)));
         let are_older = members.iter().all(|(_, member)| member.since.since(started).as_millis() < 20);
         Some((id, are_older && members.len() as u64 >= after.jobs))
     }
@@ -131,11 +131,11 @@ impl BatchEditor<'_> {
     /// The digests of the outputs in `version` that a job can see. The last result is cached, because thousands of jobs
     /// may select the same thousands of files.
     fn visible_digests(&mut self, number: JobNumber, version: &OutputVersion) -> Option<[u64; 2]> {
-        let take = &self.table.get(number)?.after()?.take;
-        let cache_key = version.id ^ digest(take);
+        let After { names, take, .. } = self.table.get(number)?.after()?;
+        let cache_key = (version.id ^ digest(take)).wrapping_add(names.len() as u64);
         let last = &mut self.records.digest_cache;
         last.take_if(|(cached_key, _)| *cached_key != cache_key);
-        Some(last.get_or_insert_with(|| (cache_key, version.visible_digests(take))).1)
+        Some(last.get_or_insert_with(|| (cache_key, version.visible_digests(take, names.len()))).1)
     }
 
     /// The version of the outputs that a job would receive now. `None` unless it has dependencies and they are done.

@@ -54,21 +54,24 @@ pub(super) struct OutputVersion {
 impl OutputVersion {
     /// Computes two digests of the dependency outputs that a job with the `--take` patterns `take` receives. The first
     /// covers everything that the job can see. The second covers only what it sees without opening a file in its
-    /// `after` directory.
-    pub(super) fn visible_digests(&self, take: &[String]) -> [u64; 2] {
-        let of_name = |outputs: &Arc<OutputDigests>| {
+    /// `after` directory. Only the first `direct` dependencies have files there.
+    pub(super) fn visible_digests(&self, take: &[String], direct: usize) -> [u64; 2] {
+        let of_name = |(nth, outputs): (usize, &Arc<OutputDigests>)| {
             // A job without `--take` patterns may read its dependencies' results from a shared disk. So use the digests
             // that also cover the dependencies' commands.
             if take.is_empty() {
-                return [outputs.whole, outputs.unordered];
+                return [if nth < direct { outputs.whole } else { outputs.unordered }, outputs.unordered];
             }
             let selected = outputs.selected(take);
             let sum =
                 |part: fn(&PathDigest) -> u64| selected.values().map(|file| part(file)).fold(0, u64::wrapping_add);
+            if nth >= direct {
+                return [sum(|file| file.content); 2];
+            }
             let top_level = if selected.is_empty() { outputs.summaries } else { sum(|file| file.content) };
             [outputs.summaries ^ sum(|file| file.numbered), top_level]
         };
-        let names = Vec::from_iter(self.dependencies.iter().map(of_name));
+        let names = Vec::from_iter(self.dependencies.iter().enumerate().map(of_name));
         [0, 1].map(|part| digest(names.iter().map(|digests| digests[part].to_le_bytes())))
     }
 
@@ -156,6 +159,9 @@ impl BatchEditor<'_> {
             _ if !has_files => result.as_str().to_owned(),
             Some(files) => {
                 fields[ATTACHED_FIELD] = files.clone();
+                if attached["DELETED"].as_array().is_some_and(|deleted| !deleted.is_empty()) {
+                    fields["DELETED"] = attached["DELETED"].clone();
+                }
                 fields.to_string()
             }
             // The contents of the files are unknown, so identify them by job and attempt.

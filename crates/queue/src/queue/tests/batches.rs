@@ -124,6 +124,22 @@ fn a_dependent_is_outdated_by_changed_outputs_or_positions_but_not_by_ids() {
 }
 
 #[test]
+fn outdated_results_are_refused_to_a_new_job_and_to_one_that_has_waited() {
+    let mut harness = QueueHarness::durable();
+    harness.finished();
+    let merge = harness.dependent(After::of([name("b")]));
+    harness.run_to(merge, done());
+    let waiting = harness.add(None, &["next"]);
+    let [merge, waiting] = [merge, waiting].map(|number| harness.queue.id(number));
+    assert_eq!(harness.queue.why_inputs_are_outdated(&waiting, harness.now), None);
+    harness.finished();
+    assert!(harness.queue.why_inputs_are_outdated(&waiting, harness.now).unwrap().contains("`next` is outdated"));
+    for name in ["next", merge.as_str()] {
+        assert!(harness.try_to_add(None, &[name]).unwrap_err().detail.contains("is outdated"), "{name}");
+    }
+}
+
+#[test]
 fn a_job_whose_dependencies_change_while_it_runs_is_outdated_even_if_they_change_back() {
     let mut harness = QueueHarness::memory();
     harness.finished();

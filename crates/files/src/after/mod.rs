@@ -6,11 +6,13 @@
 //!   after/NAME.stdout   the concatenated standard output of those jobs
 //!   after/NAME.failed   with `AFTER_ANY`: the lines of the jobs that are not OK, which provide no outputs
 //!   after/NAME/001/     the files of the first job, if it wrote any
-//!   PATH                a duplicate of each file whose path only one dependency has written
+//!   PATH                each path as the dependencies and their earlier stages have left it; see `combined`
 //! ```
 //!
 //! With `TAKE`, the last two contain only the files that its patterns match. Symlinks arrive as copies of their
 //! targets. It is an error if anything that the job should get was truncated or left on a worker.
+
+mod combined;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Read};
@@ -26,16 +28,14 @@ use mutirao_wire::shell;
 use mutirao_wire::{JobStatus, Json};
 use serde_json::Value;
 
-use crate::attached::{internal_output, internal_outputs};
+use self::combined::DependencyChanges;
+pub use self::combined::{CombinedChanges, version_mark};
+use crate::attached::{DELETED_FILE, OutputsSummary, hidden_name, internal_output, internal_outputs};
 use crate::store::{ObjectStore, StoreReader, StoreWriter};
-use crate::{FileEntry, Object, ObjectSource, Tree, TreeNode, TreePath, refused};
+use crate::{FileEntry, Object, ObjectSource, Tree, TreeNode, TreePath, listing, refused};
 
 /// The subdirectory in which a job finds the outputs of its dependencies.
 pub const DIRECTORY: &str = "after";
-
-/// File names with a special meaning at the top level of a job's directory. A dependency's output with one of these
-/// names is copied there only if `TAKE` asks for it.
-const RESERVED: [&str; 3] = [STDIN_FILE, OUTPUT_FILE, PARAMS_FILE];
 
 /// The maximum number of files and directories of all dependencies together.
 const MAX_OUTPUTS: usize = 1_000_000;
@@ -43,13 +43,22 @@ const MAX_OUTPUTS: usize = 1_000_000;
 /// The maximum number of entries in a tree returned by [`DependencyLayout::select`].
 pub const MAX_SELECTED: usize = 4 * MAX_OUTPUTS;
 
+/// The maximum size of a dependency's list of deleted files.
+const MAX_DELETED_BYTES: u64 = 64 << 20;
+
 /// Describes one dependency of a job.
+#[derive(Default)]
 pub struct DependencyHeader {
     /// The name by which `AFTER` refers to the dependency.
     pub name: String,
     /// This job's 1-based position among the dependencies that share `name`, padded with leading zeroes.
     pub number: String,
     pub job_id: String,
+    pub batch: Option<String>,
+    /// The ids and batches of the jobs that this one has waited for.
+    pub follows: BTreeSet<String>,
+    /// Whether it is of an earlier stage, which `AFTER` does not name. It then has nothing in [`DIRECTORY`].
+    pub is_earlier: bool,
     /// `row`, `params` and `result` are kept as JSON text, so that they arrive byte for byte.
     pub row: String,
     pub params: String,
@@ -66,10 +75,12 @@ pub struct DependencyOutcome {
 
 /// A file or directory that a dependency has written.
 struct DependencyOutput {
-    /// The index of the dependency in [`DependencyLayout::jobs`].
+    /// The index of the dependency in [`DependencyLayout::folders`].
     job: usize,
     node: TreeNode,
-    is_internal: bool,
+    /// Whether it is a file whose name has a special meaning at the top level of a job's directory. It is put there only
+    /// if `TAKE` asks for it.
+    is_reserved: bool,
 }
 
 enum SummaryPiece {
@@ -78,14 +89,26 @@ enum SummaryPiece {
     Stored(Object, u64),
 }
 
+impl SummaryPiece {
+    fn size(&self) -> u64 {
+        match self {
+            SummaryPiece::Bytes(bytes) => bytes.get_ref().len() as u64,
+            SummaryPiece::Stored(object, from) => object.size - from,
+        }
+    }
+}
+
 /// The outputs of all dependencies of a job.
 #[derive(Default)]
 pub struct DependencyLayout {
-    /// The job id and the folder of each dependency.
-    jobs: Vec<(String, TreePath)>,
+    /// The folder of each dependency. One of an earlier stage has none.
+    folders: Vec<Option<TreePath>>,
     /// The outputs, keyed by the path to which the dependencies wrote them.
     written: BTreeMap<TreePath, Vec<DependencyOutput>>,
     count: usize,
+    /// What the dependencies have changed, until [`DependencyLayout::finish`] makes `combined` of it.
+    changes: DependencyChanges,
+    pub combined: CombinedChanges,
     /// The contents of the `.jsonl` and `.stdout` files, until [`DependencyLayout::finish`] stores them.
     pieces: BTreeMap<TreePath, VecDeque<SummaryPiece>>,
     summaries: Tree,
@@ -94,8 +117,8 @@ pub struct DependencyLayout {
 }
 
 impl DependencyLayout {
-    /// Adds the next dependency, whose outputs are already stored or being written to the store.
-    pub fn add(&mut self, header: &DependencyHeader, outputs: &Tree) -> io::Result<()> {
+    /// Adds the next dependency, whose outputs are in the store.
+    pub fn add(&mut self, header: &DependencyHeader, outputs: &Tree, store: &ObjectStore) -> io::Result<()> {
         let DependencyHeader { name, number, job_id, row, params, result, .. } = header;
         let path = |text: String| TreePath::parse(text).ok_or_else(|| refused("an --after job has an invalid name"));
         let folder = format!("{DIRECTORY}/{name}/{number}");
@@ -105,17 +128,25 @@ impl DependencyLayout {
             return Err(refused(format!("the --after jobs wrote more than {MAX_OUTPUTS} files")));
         }
         let json = Json::new(result.as_str()).unwrap_or_else(Json::null);
-        let internal = internal_outputs(outputs, &json);
-        for (name, node) in outputs.iter() {
-            let written =
-                DependencyOutput { job: self.jobs.len(), node: node.clone(), is_internal: internal.contains(name) };
-            self.written.entry(name.clone()).or_default().push(written);
+        let fields = json.value();
+        let outcome = header.outcome.as_ref();
+        let has_failed = outcome.is_some_and(|it| it.status != JobStatus::Ok);
+        if !has_failed {
+            self.add_changes(header, outputs, &json, store)?;
+            let unnamed = internal_output(outputs, &json, LEFT_BEHIND_FILE).map(|_| "some outputs");
+            let left = fields[LEFT_BEHIND_FIELD].as_str().or(unnamed);
+            self.left_behind.extend(left.map(|names| (job_id.clone(), names.to_owned())));
         }
-        self.jobs.push((job_id.clone(), path(folder.clone())?));
+        if header.is_earlier {
+            self.folders.push(None);
+            return Ok(());
+        }
+        let own_folder = path(folder.clone())?;
+        self.changes.reserve(own_folder.parent());
+        self.folders.push(Some(own_folder));
 
         let folder = if outputs.is_empty() { Value::Null } else { folder.into() };
         let id = Value::from(job_id.as_str());
-        let outcome = header.outcome.as_ref();
         let end = outcome
             .map(|it| format!(r#","STATUS":"{}","REASON":{}"#, it.status.as_str(), Value::from(it.reason.clone())));
         let end = end.unwrap_or_default();
@@ -127,7 +158,6 @@ impl DependencyLayout {
             path(format!("{DIRECTORY}/{name}.{extension}"))
                 .map(|path| self.pieces.entry(path).or_default().extend(piece))
         };
-        let has_failed = outcome.is_some_and(|it| it.status != JobStatus::Ok);
         if outcome.is_some() {
             append("failed", has_failed.then(|| bytes(line.clone().into())))?;
         }
@@ -135,10 +165,6 @@ impl DependencyLayout {
         if has_failed {
             return append("stdout", None);
         }
-        let fields = json.value();
-        let unnamed = internal_output(outputs, &json, LEFT_BEHIND_FILE).map(|_| "some outputs");
-        let left = fields[LEFT_BEHIND_FIELD].as_str().or(unnamed);
-        self.left_behind.extend(left.map(|names| (job_id.clone(), names.to_owned())));
         let whole = internal_output(outputs, &json, RESULT_FILE).or_else(|| internal_output(outputs, &json, "stdout"));
         let printed = match whole.and_then(|name| outputs.get(&name)) {
             Some(TreeNode::File(file)) => SummaryPiece::Stored(file.content, 0),
@@ -157,8 +183,56 @@ impl DependencyLayout {
         append("stdout", Some(printed))
     }
 
-    /// Stores the summary files, such as `NAME.jsonl` and `NAME.stdout`, of each dependency name. Call it after adding
-    /// the last dependency.
+    /// Records what a successful dependency has written and deleted.
+    fn add_changes(
+        &mut self,
+        header: &DependencyHeader,
+        outputs: &Tree,
+        result: &Json,
+        store: &ObjectStore,
+    ) -> io::Result<()> {
+        let summary = OutputsSummary::from_result(result).unwrap_or_default();
+        let list = hidden_name(DELETED_FILE);
+        let mut deleted = match (summary.deleted(), outputs.get(&list)) {
+            (Some(names), _) => names,
+            (None, Some(TreeNode::File(file))) => {
+                let mut text = String::new();
+                store.reader().read(file.content, 0)?.take(MAX_DELETED_BYTES).read_to_string(&mut text)?;
+                let names: Option<Vec<_>> = text.lines().map(listing::unescape).collect();
+                let (Some(names), true) = (names, file.content.size <= MAX_DELETED_BYTES) else {
+                    let job = &header.job_id;
+                    return Err(refused(format!(
+                        "cannot read which files the --after job {job} deleted; run it again"
+                    )));
+                };
+                names
+            }
+            (None, _) => Vec::new(),
+        };
+        deleted.retain(|name| !is_in_after(name) && name.top_level_name() != Some(STDIN_FILE));
+        // A job whose changes are merged has a directory of the user's, in which only `stdin` is special.
+        let is_reserved = |name: &TreePath, node: &TreeNode| match name.top_level_name() {
+            Some(STDIN_FILE) => !node.is_directory(),
+            Some(OUTPUT_FILE | PARAMS_FILE) => !node.is_directory() && !summary.modes_kept,
+            _ => false,
+        };
+        let internal = internal_outputs(outputs, result);
+        let mut own = Vec::new();
+        for (name, node) in outputs.iter() {
+            let is_own = !internal.contains(name) && *name != list && !is_in_after(name);
+            let is_reserved = is_own && is_reserved(name, node);
+            let written = DependencyOutput { job: self.folders.len(), node: node.clone(), is_reserved };
+            self.written.entry(name.clone()).or_default().push(written);
+            if is_own && !is_reserved {
+                own.push((name, node, summary.base_of(name).map(|file| file.content)));
+            }
+        }
+        self.changes.add(header, own.into_iter(), deleted);
+        Ok(())
+    }
+
+    /// Stores the summary files, such as `NAME.jsonl` and `NAME.stdout`, of each dependency name, and combines the
+    /// changes. Call it after adding the last dependency.
     pub fn finish(
         &mut self,
         store: &ObjectStore,
@@ -167,15 +241,13 @@ impl DependencyLayout {
     ) -> io::Result<()> {
         writer.flush()?;
         for (name, pieces) in std::mem::take(&mut self.pieces) {
-            let size_of = |piece: &SummaryPiece| match piece {
-                SummaryPiece::Bytes(bytes) => bytes.get_ref().len() as u64,
-                SummaryPiece::Stored(object, _) => object.size,
-            };
-            let size = pieces.iter().map(size_of).sum();
+            let size = pieces.iter().map(SummaryPiece::size).sum();
+            self.changes.reserve(name.clone());
             let content =
                 writer.add(size, &mut crate::KeepaliveReader(PieceReader(pieces, store.reader()), keepalive))?;
             self.summaries.insert(name, TreeNode::File(FileEntry::plain(content)))?;
         }
+        self.combined = std::mem::take(&mut self.changes).combine(store, writer, keepalive)?;
         writer.flush()
     }
 
@@ -228,22 +300,22 @@ impl DependencyLayout {
         let mut tree = self.summaries.clone();
         for (name, writers) in &chosen {
             for written in writers.iter() {
-                tree.insert(self.jobs[written.job].1.join(name), written.node.clone())?;
+                if let Some(folder) = &self.folders[written.job] {
+                    tree.insert(folder.join(name), written.node.clone())?;
+                }
             }
         }
         for (name, writers) in chosen {
-            let top = name.first();
-            let is_reserved = top
-                .top_level_name()
-                .is_some_and(|top| top == DIRECTORY || (take.is_empty() && RESERVED.contains(&top)));
-            let mut files = writers.iter().filter(|it| !it.node.is_directory() && !it.is_internal);
-            let (Some(first), false) = (files.next(), is_reserved) else { continue };
-            // It is not a clash if the same job wrote every copy. A job appears twice if `AFTER` names it both by its
-            // id and by its batch.
-            if files.all(|other| self.jobs[other.job].0 == self.jobs[first.job].0) {
+            let reserved = Vec::from_iter(writers.iter().filter(|it| it.is_reserved && !take.is_empty()));
+            let node = match (self.combined.written.get(name), &reserved[..]) {
+                (Some(node), _) => node.as_ref(),
+                (None, [first, others @ ..]) if others.iter().all(|it| it.node == first.node) => Some(&first.node),
+                (None, _) => None,
+            };
+            if let Some(node) = node {
                 // Ignore a conflict: another dependency may have a file where this one has a directory.
-                let _: io::Result<()> = tree.insert(name.clone(), first.node.clone());
-            } else {
+                let _: io::Result<()> = tree.insert(name.clone(), node.clone());
+            } else if self.combined.clashes.contains(name) || !reserved.is_empty() {
                 clashes.push(name.clone());
             }
         }
@@ -271,13 +343,17 @@ impl DependencyLayout {
     }
 }
 
+fn is_in_after(name: &TreePath) -> bool {
+    name.first().top_level_name() == Some(DIRECTORY)
+}
+
 /// Marks outputs that are omitted from the top level because several dependencies wrote them. If `a.out` is omitted but
 /// other `.out` files are beside it, adds the empty directory `a.several-writers.out`. A script that reads `*.out` then
 /// fails instead of silently using an incomplete set.
 fn mark_clashes(tree: &mut Tree, clashes: &[TreePath]) {
     let kind =
         |name: &TreePath| (name.parent(), name.last().to_string().rsplit_once('.').map(|(_, end)| format!(".{end}")));
-    let at_top = tree.files().filter(|(name, _)| name.first().top_level_name() != Some(DIRECTORY));
+    let at_top = tree.files().filter(|(name, _)| !is_in_after(name));
     let kinds = BTreeSet::from_iter(at_top.map(|(name, _)| kind(name)));
     for name in clashes.iter().filter(|name| kinds.contains(&kind(name))) {
         let extension = kind(name).1.unwrap_or_default();
@@ -387,6 +463,8 @@ impl Read for PieceReader<'_> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::store::AccessScope;
     use crate::store::tests::MemoryDisk;
@@ -404,9 +482,8 @@ mod tests {
         for (number, result, outputs) in jobs {
             let [name, number, job_id, row, params, result] =
                 ["b", number, number, "1", "1", result].map(str::to_owned);
-            layout
-                .add(&DependencyHeader { name, number, job_id, row, params, result, outcome: None }, &tree(outputs))
-                .unwrap();
+            let header = DependencyHeader { name, number, job_id, row, params, result, ..Default::default() };
+            layout.add(&header, &tree(outputs), store).unwrap();
         }
         layout.finish(store, &mut writer, &|| Ok(())).unwrap();
         layout
@@ -424,6 +501,66 @@ mod tests {
         assert_eq!(paths(&all, false), "a[1].csv b.csv latest out/x.csv result.json");
         assert_eq!(all.file("after/b/2/same").unwrap().content, Object::of(b"2"));
         assert_eq!(store.reader().load(all.file("after/b.stdout").unwrap().content).unwrap(), b"short;long");
+    }
+
+    /// Runs a pipeline of jobs, each given as its batch, the batches that it follows, its outputs and its summary. Returns
+    /// the files that a dependent job with these inputs finds.
+    fn found_after(jobs: &[(&str, &str, &str, Value)], inputs: &str) -> String {
+        let store = MemoryDisk::default().store(u64::MAX);
+        let mut writer = store.writer(AccessScope::of(""), &store.pin().unwrap());
+        let all = jobs.iter().map(|job| job.2).chain([inputs]).flat_map(|files| files.split(' '));
+        for (_, content) in all.filter_map(|file| file.split_once('=')) {
+            writer.add(content.len() as u64, &mut content.as_bytes()).unwrap();
+        }
+        writer.flush().unwrap();
+        let mut layout = DependencyLayout::default();
+        for (number, (batch, follows, outputs, summary)) in jobs.iter().enumerate() {
+            let mut summary = summary.clone();
+            summary["COUNT"] = 1.into();
+            let header = DependencyHeader {
+                name: (*batch).to_owned(),
+                number: number.to_string(),
+                job_id: number.to_string(),
+                batch: Some((*batch).to_owned()),
+                follows: follows.split_whitespace().map(str::to_owned).collect(),
+                result: json!({"mutirao.files": summary}).to_string(),
+                ..Default::default()
+            };
+            layout.add(&header, &tree(outputs), &store).unwrap();
+        }
+        layout.finish(&store, &mut writer, &|| Ok(())).unwrap();
+        let mut found = layout.combined.apply(&tree(inputs), &[], &store).unwrap().unwrap_or_else(|| tree(inputs));
+        found.merge_missing(&layout.select(&[]).unwrap());
+        let text = |file: &FileEntry| String::from_utf8(store.reader().load(file.content).unwrap()).unwrap();
+        let at_top = found.files().filter(|(name, _)| !is_in_after(name));
+        Vec::from_iter(at_top.map(|(name, file)| format!("{name}={}", text(file)))).join(" ")
+    }
+
+    #[test]
+    fn outputs_replace_inputs_and_a_later_stage_replaces_an_earlier_one() {
+        let jobs = [
+            ("late", "early", "a=3 dir=3", json!({"DELETED": ["b", "raw"]})),
+            ("early", "", "a=2 b=2 c=2 dir/x=2 output/x=2 .git/index=2 stdin=2", json!({"DELETED": ["a"]})),
+        ];
+        let inputs = "a=1 b=1 c=1 dir/y=1 output/x=1 own=1 raw/x=1 .git/index=1 stdin=1";
+        assert_eq!(found_after(&jobs, inputs), ".git/index=1 a=3 c=2 dir=3 output/x=2 own=1 stdin=1");
+    }
+
+    #[test]
+    fn several_writers_must_append_or_continue_or_agree_and_no_old_copy_hides_a_clash() {
+        let from = |base: &str| json!({"BASES": {"f": [Object::of(base.as_bytes()).to_string(), 0o644]}});
+        for (first, second, base, expected) in [
+            ("f=old,1", "f=old,2", "old", "f=old,1,2"),
+            ("f=old,1", "f=old,1", "old", "f=old,1,1"),
+            ("f=one", "f=two", "one", "f=two"),
+            ("f=one", "f=old", "old", "f=one"),
+            ("f=one", "f=one", "old", "f=one"),
+            ("f=one", "f=old,2", "old", ""),
+            ("f=old,1", "f=two", "old", ""),
+        ] {
+            let jobs = [("b", "", first, from("old")), ("b", "", second, from(base))];
+            assert_eq!(found_after(&jobs, "f=old"), expected, "{first} {second}");
+        }
     }
 
     #[test]
