@@ -237,3 +237,12 @@ fn a_projects_pipeline_gives_the_shells_answer_whatever_was_fetched_or_edited() 
     let edited = project.sh(0, "echo edited > a.1; $0 submit --project --after one -- cat a.1 b.1 2>../log");
     assert_eq!(edited, "edited 6");
 }
+
+#[test]
+fn a_job_that_changes_its_dependencys_outputs_is_merged_before_that_dependency() {
+    let project = MergeProject::new();
+    let first = "$0 each --project --batch one --detach 'echo {} >> a; echo head > {}.csv; echo > {}.tmp' ::: x";
+    let second = "$0 each -k --project --after one 'echo {} >> a; echo {} >> x.csv; rm x.tmp' ::: y z";
+    project.sh(0, &format!("{first} && {second} && $0 batch results one && test ! -e x.tmp"));
+    assert_eq!(project.sh(0, "sort a; cat x.csv"), "1 x y z head y z");
+}

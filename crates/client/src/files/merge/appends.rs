@@ -25,6 +25,8 @@ pub(super) struct AppendCandidate {
     pub index: usize,
     /// The contents that the job may have started from, the longest first.
     pub bases: Vec<Object>,
+    /// The content that was sent. It is shorter than the base if a dependency that is not merged yet has appended too.
+    pub sent: Option<Object>,
     /// What is to be reported if it is no append.
     pub otherwise: Option<MergeDifference>,
 }
@@ -35,7 +37,10 @@ impl MergePlanner<'_> {
         let (PlannedWrite { name, base, found, stamp, .. }, TreeNode::File(file)) = (write, &write.node) else {
             return Vec::new();
         };
+        let from_dependency = self.base_from_dependency(name);
         let log = locked(&self.merge.log);
+        let sent = base.content();
+        let base = &from_dependency.unwrap_or(*base);
         let job = self.job.id.as_str();
         let keeps_mode = |sent| self.modes.merged(file, *base, *base, sent) == sent && !self.modes.refuses(file, *base);
         let is_possible = base.mode().is_some_and(keeps_mode)
@@ -45,6 +50,12 @@ impl MergePlanner<'_> {
             && database_of(&write.path).is_none()
             && !(write.is_present() && log.was_written_by(name, job, *found));
         let mut bases = if is_possible { log.possible_bases(name, job) } else { Vec::new() };
+        if let (Some(got), true) = (from_dependency.and_then(|version| version.content()), is_possible) {
+            // Any other file on disk is from before the dependency rewrote it.
+            let is_continued = log.concurrent_change(name, job).is_some()
+                || sent.is_some_and(|sent| sent == got || sent.size < got.size);
+            bases = Vec::from_iter(is_continued.then_some(got));
+        }
         bases.retain(|base| (1..file.content.size).contains(&base.size));
         bases.sort_by_key(|base| std::cmp::Reverse(base.size));
         bases
@@ -60,11 +71,15 @@ impl MergePlan {
         named: &NamedPaths,
         is_ok: bool,
     ) {
-        for AppendCandidate { index, bases, otherwise } in std::mem::take(&mut self.append_candidates) {
+        for AppendCandidate { index, bases, sent, otherwise } in std::mem::take(&mut self.append_candidates) {
             let write = &mut self.writes[index];
             if let Some(new) = downloads.get(&write.path).and_then(PartialFile::hidden)
                 && let Some(base) = bases.into_iter().find(|base| starts_with(new, *base))
-                && (write.found.content() == Some(base) || starts_with(&write.path, base))
+                && (write.found.content() == Some(base)
+                    || starts_with(&write.path, base)
+                    || sent.is_some_and(|sent| {
+                        (1..base.size).contains(&sent.size) && starts_with(new, sent) && starts_with(&write.path, sent)
+                    }))
                 && (named.is_appended(&write.name) || !is_number(new))
             {
                 write.appends_to = Some(base);

@@ -13,7 +13,7 @@ use std::{fs, io};
 use mutirao_files::listing::{escape, unescape};
 use mutirao_files::project::is_cache;
 use mutirao_files::scan::PathPatterns;
-use mutirao_files::{Object, TreePath};
+use mutirao_files::{Object, Tree, TreeNode, TreePath};
 use mutirao_os::nanoseconds_of;
 use mutirao_wire::batch::digest;
 use mutirao_wire::project::ProjectSpec;
@@ -65,6 +65,11 @@ enum MergeLogLine {
     /// Every job whose key begins with the id of this run is to be merged.
     Awaits {
         run: String,
+    },
+    /// A job of a later stage has replaced or deleted this output, and is merged already.
+    Superseded {
+        path: String,
+        content: Object,
     },
     /// These jobs were retried with `entries` in place of the inputs at or below `tops`.
     Amended {
@@ -126,6 +131,8 @@ pub(super) struct MergeLog {
     forwarded: ForwardedVersions,
     /// The paths that this invocation has changed, and not yet forwarded.
     pub(super) unforwarded: BTreeSet<TreePath>,
+    /// See [`MergeLogLine::Superseded`].
+    superseded: BTreeSet<(TreePath, Object)>,
     /// For each changed path, its original version followed by each version that a job wrote.
     history: BTreeMap<TreePath, Vec<FileVersion>>,
     /// Maps a fingerprint of the file versions in a set of inputs to the digest under which those inputs were sent.
@@ -217,6 +224,18 @@ impl MergeLog {
         self.add(MergeLogLine::Ended { job: job.to_owned(), is_ok });
     }
 
+    pub(super) fn record_superseded(&mut self, name: &TreePath, content: Object) {
+        self.add(MergeLogLine::Superseded { path: escape(name), content });
+    }
+
+    pub(super) fn remove_superseded(&self, outputs: &mut Tree) {
+        for (name, content) in &self.superseded {
+            if matches!(outputs.get(name), Some(TreeNode::File(file)) if file.content == *content) {
+                outputs.remove(name);
+            }
+        }
+    }
+
     pub(super) fn record_run(&mut self, run: &str) {
         self.add(MergeLogLine::Awaits { run: run.to_owned() });
     }
@@ -298,6 +317,9 @@ impl MergeLog {
             MergeLogLine::Accepted { job } => {
                 let is_kept = self.kept.contains(&job);
                 self.forwarded.on_accepted(job, is_kept);
+            }
+            MergeLogLine::Superseded { path, content } => {
+                self.superseded.extend(unescape(&path).map(|it| (it, content)))
             }
             MergeLogLine::Awaits { run } => self.run = Some(run),
             MergeLogLine::Amended { jobs, tops, entries } => self.amendments.push(Amendment {

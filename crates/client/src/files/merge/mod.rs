@@ -22,6 +22,7 @@
 mod appends;
 mod commit;
 mod databases;
+mod dependencies;
 mod forwarded;
 mod log;
 mod plan;
@@ -217,10 +218,11 @@ impl OutputMerge {
         if !is_ok {
             databases::drop_logs(&mut tree);
         }
+        locked(&self.log).remove_superseded(&mut tree);
         let named = &NamedPaths::of(job.line, locked(&self.log).project.as_ref());
         let origin = is_from_neighbour(&outputs.result);
         let modes = ModePolicy { keeps_read_only: attached.modes_kept, is_guest: origin != Some(false) };
-        let mut plan = MergePlanner::new(self, job, saved, named, &attached, modes).plan(&mut tree, deleted)?;
+        let mut plan = MergePlanner::new(self, job, saved, named, &attached, modes).plan(&mut tree, deleted.clone())?;
         let candidates = plan.append_candidates.iter().map(|candidate| &plan.writes[candidate.index]);
         let downloads = MergeCommit { plan: &plan, saved, named, modes, is_ok }.download(outputs, candidates)?;
         plan.confirm_appends(&downloads, named, is_ok);
@@ -241,6 +243,7 @@ impl OutputMerge {
         if edited.is_some() {
             self.log_appends(id, plan, saved);
             self.record_merged(plan, &attached);
+            self.supersede(id.as_str(), &attached, plan, &deleted);
             outputs.on_merged(plan.writes.iter().map(|write| &write.name), is_ok);
             if !discarded.is_empty() {
                 remove_conflict_folder(id, saved);

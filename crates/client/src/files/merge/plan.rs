@@ -191,7 +191,11 @@ impl<'a> MergePlanner<'a> {
     }
 
     pub(super) fn base(&self, name: &TreePath) -> FileVersion {
-        locked(&self.merge.log).base(name, self.job.id.as_str())
+        let is_fetched = |version: &FileVersion| {
+            name.to_path().is_ok_and(|path| FileVersion::at(&path).content() == version.content())
+        };
+        let fetched = self.base_from_dependency(name).filter(is_fetched);
+        fetched.unwrap_or_else(|| locked(&self.merge.log).base(name, self.job.id.as_str()))
     }
 
     /// The version that another job wrote at this path, if this job did not see it.
@@ -278,7 +282,10 @@ impl<'a> MergePlanner<'a> {
             self.add_difference(MergeDifference::Blocked, top.to_path()?);
             return Ok(());
         }
-        let names = locked(&self.merge.log).sent_at_or_below(top);
+        let mut names = locked(&self.merge.log).sent_at_or_below(top);
+        if names.is_empty() && self.base_from_dependency(top).is_some() {
+            names.push(top.clone());
+        }
         let mut skipped: Option<TreePath> = None;
         for name in names {
             if !skipped.as_ref().is_some_and(|dir| name.is_below(dir)) && !self.plan_removal(&name)? {
@@ -383,7 +390,12 @@ impl<'a> MergePlanner<'a> {
         {
             let splits_links = !write.is_present() && has_other_links(&write.path);
             let otherwise = self.obstacle(&write).or(splits_links.then_some(MergeDifference::HardLink));
-            self.plan.append_candidates.push(AppendCandidate { index: self.plan.writes.len(), bases, otherwise });
+            self.plan.append_candidates.push(AppendCandidate {
+                index: self.plan.writes.len(),
+                bases,
+                sent: base.content(),
+                otherwise,
+            });
             self.plan.writes.push(write);
             return Ok(());
         }
