@@ -5,6 +5,7 @@ use std::cell::{LazyCell, OnceCell};
 use std::collections::HashSet;
 use std::path::PathBuf;
 
+use mutirao_files::after::version_mark;
 use mutirao_files::local::hash_file;
 use mutirao_wire::After;
 use mutirao_wire::batch::BatchQuery;
@@ -32,7 +33,10 @@ impl EditedOutputs {
             let marks = shared.into_iter().flat_map(|inputs| saved.edited_in(inputs, last_run)).collect();
             (saved, marks)
         });
-        own.into_iter().flat_map(|inputs| saved.edited_in(inputs, last_run)).chain(in_shared.iter().cloned()).collect()
+        let in_own = own.into_iter().flat_map(|inputs| saved.edited_in(inputs, last_run));
+        let forwarded =
+            shared.into_iter().flat_map(|inputs| &inputs.edited_by_run).map(|name| version_mark(name, None));
+        in_own.chain(in_shared.iter().cloned()).chain(forwarded).collect()
     }
 }
 

@@ -45,6 +45,8 @@ pub struct InputFiles {
     pub(super) base: PathBuf,
     /// The digest that these inputs had before `--output .` merged the jobs' own changes into them.
     pub(super) original_digest: Option<String>,
+    /// The forwarded files that the run's own jobs have edited, which no output of a dependency may replace.
+    pub(crate) edited_by_run: Vec<TreePath>,
     /// The cached result of [`InputFiles::compiled`].
     pub(super) compiled: OnceLock<Vec<CompiledInput>>,
     /// The cached result of [`InputFiles::private_files`].

@@ -38,7 +38,7 @@ impl SavedVersions {
             let entry = self.journal.entries.get(&self.directory.join(name.to_path().ok()?))?;
             let saved = entry.content.filter(|saved| *saved != file.content)?;
             let runs = entry.batches.iter().filter_map(|batch| last_run(batch));
-            (runs.map(nanoseconds_of).max() <= file.modified).then(|| version_mark(name, saved))
+            (runs.map(nanoseconds_of).max() <= file.modified).then(|| version_mark(name, Some(saved)))
         })
     }
 }

@@ -77,9 +77,9 @@ pub struct CombinedChanges {
     deleted: BTreeSet<TreePath>,
 }
 
-/// Identifies one version of an output in a job's `AFTER_EDITED`.
-pub fn version_mark(name: &TreePath, content: Object) -> String {
-    format!("{:016x}", digest([name.to_bytes(), content.to_string().into_bytes()]))
+/// Identifies one version of an output in a job's `AFTER_EDITED`, or without a `content`, any version.
+pub fn version_mark(name: &TreePath, content: Option<Object>) -> String {
+    format!("{:016x}", digest([name.to_bytes(), content.map(|it| it.to_string()).unwrap_or_default().into_bytes()]))
 }
 
 /// Whether a file is longer than `start`, which is not empty, and begins with it.
@@ -232,11 +232,14 @@ impl CombinedChanges {
     /// edit of the very output that would replace it. `edited` has the [marks](version_mark) of such outputs.
     pub fn apply(&self, inputs: &Tree, edited: &[String], store: &ObjectStore) -> io::Result<Option<Tree>> {
         let has_params = inputs.file(PARAMS_MARK).is_some();
+        let is_edited = |name: &TreePath, output: &FileEntry| {
+            [Some(output.content), None].into_iter().any(|content| edited.contains(&version_mark(name, content)))
+        };
         let mut changed = None;
         for (name, node) in inputs.iter() {
             let current = match self.written.get(name) {
                 Some(Some(new)) if new == node || new.is_directory() && node.is_directory() => continue,
-                Some(Some(TreeNode::File(new))) if edited.contains(&version_mark(name, new.content)) => continue,
+                Some(Some(TreeNode::File(new))) if is_edited(name, new) => continue,
                 Some(new) => new.as_ref(),
                 None if at_and_above(name).any(|path| self.deleted.contains(&path)) => None,
                 None => continue,

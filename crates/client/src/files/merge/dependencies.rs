@@ -17,8 +17,10 @@ impl OutputMerge {
     }
 
     /// Keeps the runs that are still to be merged from bringing back the versions that this job has replaced or
-    /// `deleted`.
+    /// `deleted`, and the dependencies from doing so for the jobs to which its changes are forwarded.
     pub(super) fn supersede(&self, job: &str, summary: &OutputsSummary, plan: &MergePlan, deleted: &[TreePath]) {
+        let edited = plan.writes.iter().map(|write| &write.name).filter(|name| summary.base_of(name).is_some());
+        locked(&self.log).edited.extend(edited.cloned());
         let replaced = plan.writes.iter().filter(|write| write.appends_to.is_none()).map(|write| &write.name);
         for name in replaced.chain(deleted) {
             let Some(file) = self.unsent_base(name, job, summary) else { continue };

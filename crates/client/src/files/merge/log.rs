@@ -131,6 +131,8 @@ pub(super) struct MergeLog {
     forwarded: ForwardedVersions,
     /// The paths that this invocation has changed, and not yet forwarded.
     pub(super) unforwarded: BTreeSet<TreePath>,
+    /// The files that this invocation's jobs have got and changed.
+    pub(super) edited: BTreeSet<TreePath>,
     /// See [`MergeLogLine::Superseded`].
     superseded: BTreeSet<(TreePath, Object)>,
     /// For each changed path, its original version followed by each version that a job wrote.

@@ -133,6 +133,7 @@ impl OutputMerge {
         let names = std::mem::take(&mut log.unforwarded);
         names.iter().try_for_each(|name| shared.read_again(name))?;
         log.record_forwarded(&names, shared);
+        shared.edited_by_run = log.edited.iter().cloned().collect();
         Ok(!names.is_empty())
     }
 
