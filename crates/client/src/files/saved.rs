@@ -240,6 +240,11 @@ impl SavedOutputs {
         self.is_update && self.is_of_named_batch(&canonical(path))
     }
 
+    /// Whether any invocation has saved an output at this canonical path.
+    pub(super) fn has_saved(&self, path: &Path) -> bool {
+        self.entry(path).is_some()
+    }
+
     /// Whether any invocation has created this directory.
     pub fn has_created(&self, dir: &Path) -> bool {
         self.entry(&canonical(dir)).is_some_and(|entry| entry.source == FileSource::Written)

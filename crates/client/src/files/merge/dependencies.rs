@@ -43,6 +43,6 @@ impl MergePlanner<'_> {
             log.base(name, job) != FileVersion::Absent || log.has_changed(name)
         };
         let path = canonical_parent(&name.to_path().ok()?);
-        (is_known || self.saved.earlier_output(&path, version).is_some()).then_some(version)
+        (is_known || self.saved.has_saved(&path)).then_some(version)
     }
 }
