@@ -359,7 +359,8 @@ impl Transfers<'_> {
         let dependency_spec = match view.after_of(job) {
             Some(after) => {
                 let tag = view.dependencies_tag(job)? + &format_stable(" %", &[&after.methods]).0;
-                let (take, edited) = (after.take.clone(), after.edited.clone());
+                let take = after.take.clone();
+                let edited = after.edited.clone();
                 Some(DependencySpec { job: job.clone(), tag, take, edited, params: view.params_of(job)? })
             }
             None => None,

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use mutirao_files::after::version_mark;
 use mutirao_files::local::hash_file;
+use mutirao_os::FileStamp;
 use mutirao_wire::After;
 use mutirao_wire::batch::BatchQuery;
 
@@ -47,11 +48,10 @@ pub(super) fn check_inputs(master: &Connection, after: &After) -> Result<(), Err
     for (batch, inputs) in &recorded {
         let is_edited = |(path, input): &(&String, &NamedInput)| {
             let path = PathBuf::from(path);
-            let has_stamp = |found: std::fs::Metadata| {
-                let modified = found.modified().ok().map(mutirao_os::nanoseconds_of);
-                (found.len(), modified) == (input.content.size, input.modified)
+            let is_untouched = |stamp: FileStamp| {
+                (stamp.size, Some(stamp.modified_nanoseconds())) == (input.content.size, input.modified)
             };
-            if path.metadata().is_ok_and(has_stamp) || !path.is_file() {
+            if FileStamp::at(&path).is_ok_and(is_untouched) || !path.is_file() {
                 return false;
             }
             let Ok((content, _)) = hash_file(&path) else { return false };

@@ -7,11 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use std::{fs, io};
 
 use mutirao_files::Object;
-use mutirao_os::{create_scratch_dir, state_directory};
+use mutirao_os::{FileStamp, create_scratch_dir, state_directory};
 use mutirao_wire::{BatchName, Json};
 use serde::{Deserialize, Serialize};
 
@@ -86,9 +86,9 @@ fn record_path(batch: &str) -> Option<PathBuf> {
     Some(state_directory().ok()?.join("inputs").join(batch))
 }
 
-/// When jobs were last submitted to this batch from here.
-pub(super) fn last_run(batch: &str) -> Option<SystemTime> {
-    record_path(batch)?.metadata().ok()?.modified().ok()
+/// When jobs were last submitted to this batch from here, in Unix nanoseconds.
+pub(super) fn last_run(batch: &str) -> Option<i64> {
+    Some(FileStamp::at(&record_path(batch)?).ok()?.modified_nanoseconds())
 }
 
 /// The files that the last run of this batch has named, if that was an update.

@@ -1,10 +1,8 @@
 //! Tells the files that jobs have written from the user's own, and finds those that the user has edited since.
 
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use mutirao_files::after::version_mark;
-use mutirao_os::nanoseconds_of;
 
 use super::inputs::InputFiles;
 use super::journal::{JournalState, SaveJournal};
@@ -32,13 +30,13 @@ impl SavedVersions {
     pub(crate) fn edited_in(
         &self,
         inputs: &InputFiles,
-        last_run: impl Fn(&str) -> Option<SystemTime>,
+        last_run: impl Fn(&str) -> Option<i64>,
     ) -> impl Iterator<Item = String> {
         inputs.tree().files().filter_map(move |(name, file)| {
             let entry = self.journal.entries.get(&self.directory.join(name.to_path().ok()?))?;
             let saved = entry.content.filter(|saved| *saved != file.content)?;
             let runs = entry.batches.iter().filter_map(|batch| last_run(batch));
-            (runs.map(nanoseconds_of).max() <= file.modified).then(|| version_mark(name, Some(saved)))
+            (runs.max() <= file.modified).then(|| version_mark(name, Some(saved)))
         })
     }
 }

@@ -165,7 +165,8 @@ impl Queue {
     /// Says why a starting job must not get its dependencies' outputs, if they became outdated while it waited.
     pub fn why_inputs_are_outdated(&mut self, job: &JobId, now: Time) -> Option<String> {
         let job = self.table.get(self.number(job)?)?;
-        let (after, owner) = (job.after()?.clone(), job.owner().map(str::to_owned));
+        let after = job.after()?.clone();
+        let owner = job.owner().map(str::to_owned);
         // The times of replicas are not exact, and a mistake here would fail a job that nobody is watching.
         self.why_outdated(&after, owner.as_deref(), false, now)
     }
