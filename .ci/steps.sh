@@ -84,7 +84,7 @@ step nightly thousand-kills "jobs under a thousand kills" long_tests test
 declare -A programs_of=(
     [runtime]=lib [disks]=lib [long-units]=lib
     [models]="mutirao_farm mutirao_group mutirao_loans mutirao_sim mutirao_worker" [large-searches]=mutirao_loans
-    [ignored]=it [parallel]=it [conda-local]=it [other-programs]=it
+    [ignored]=it [parallel]=it [terminal]=it [conda-local]=it [other-programs]=it
     [slow]=slow [time-limits]=slow [thousand-kills]=slow
     [root]=root [histories]=root [sweeps]=root [cuts]=root [labs]=root
 )
@@ -542,6 +542,8 @@ terminal() {
     "$work/python/bin/pip" install --quiet cloudpickle==3.1.3
     build_optimised
     timeout 900 "$work/python/bin/python" -B tests/terminal target/sim/mutirao
+    # Calls would be sent a virtual environment that the client runs in.
+    PYTHONPATH=$(echo "$work"/python/lib/*/site-packages) step_tests sim
 }
 
 openapi() {

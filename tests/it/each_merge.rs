@@ -4,6 +4,8 @@
 use std::process::Command;
 
 use crate::batch::{CliFixture, assert_contains};
+use crate::support::file_histories::entrances::Entrance;
+use crate::support::file_histories::scenes;
 use crate::support::process::TestProcess;
 use crate::support::wait_until;
 
@@ -421,6 +423,26 @@ fn an_update_sends_the_outputs_that_its_command_names_and_is_not_outdated_by_its
 #[ignore = "extended suite: .ci/run ignored"]
 fn random_runs_equal_a_loop_and_can_be_undone() {
     crate::support::file_histories::check(tempfile::tempdir().unwrap().path(), 1..=3);
+}
+
+/// Takes `MUTIRAO_SIM_SEED`.
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn random_runs_of_each_in_a_project_equal_a_loop_and_can_be_undone() {
+    scenes::check(tempfile::tempdir().unwrap().path(), Entrance::Each, 1..=3);
+}
+
+/// Takes `MUTIRAO_SIM_SEED`.
+#[test]
+#[ignore = "extended suite: .ci/run ignored"]
+fn random_runs_of_submit_equal_a_loop_and_can_be_undone() {
+    scenes::check(tempfile::tempdir().unwrap().path(), Entrance::Submit, 4..=6);
+}
+
+#[test]
+#[ignore = "needs cloudpickle: .ci/run terminal"]
+fn random_runs_of_python_equal_a_loop_and_can_be_undone() {
+    scenes::check(tempfile::tempdir().unwrap().path(), Entrance::Python, 7..=8);
 }
 
 #[test]

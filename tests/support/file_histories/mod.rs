@@ -6,6 +6,11 @@
 //!    holds for a run that was interrupted and repeated.
 //! 3. After a partly failed run and a repair of its script or settings, the files are those of a loop with the repaired
 //!    ones, or the run says that some are outdated. The repeated run may be killed, and collected later.
+//!
+//! [`scenes`] has the histories that also go through `submit` and Python.
+
+pub(crate) mod entrances;
+pub(crate) mod scenes;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -70,6 +75,18 @@ struct ProjectHistory<'a> {
 
 /// Runs a history for each seed, or only for `MUTIRAO_SIM_SEED`, in a new directory below `parent`.
 pub(crate) fn check(parent: &Path, seeds: RangeInclusive<u64>) {
+    for_each_history(parent, seeds, |_, mut history| {
+        for step in 0..STEPS {
+            history.edit(step);
+            history.run(step);
+            if step % 2 == 1 {
+                history.repair(step);
+            }
+        }
+    });
+}
+
+fn for_each_history(parent: &Path, seeds: RangeInclusive<u64>, play: impl Fn(u64, ProjectHistory)) {
     let master = TestMaster::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec", "--slots", "2"]);
     let only = std::env::var("MUTIRAO_SIM_SEED").ok().map(|seed| seed.parse().unwrap());
@@ -78,15 +95,7 @@ pub(crate) fn check(parent: &Path, seeds: RangeInclusive<u64>) {
         let project = parent.join(seed.to_string());
         fs::create_dir(&project).unwrap();
         let state = tempfile::tempdir().unwrap();
-        let mut history =
-            ProjectHistory { rng: Rng::new(seed), project, state, master: &master, is_script_resumable: false };
-        for step in 0..STEPS {
-            history.edit(step);
-            history.run(step);
-            if step % 2 == 1 {
-                history.repair(step);
-            }
-        }
+        play(seed, ProjectHistory { rng: Rng::new(seed), project, state, master: &master, is_script_resumable: false });
     }
 }
 
