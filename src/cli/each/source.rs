@@ -276,8 +276,8 @@ impl JobSource for EachJobSource<'_> {
         self.transaction.on_kept(job, &self.progress.outputs);
     }
 
-    fn on_removed(&mut self, jobs: &[JobId]) {
-        self.transaction.on_removed(jobs);
+    fn on_replaced(&mut self, jobs: &[JobId]) {
+        self.transaction.on_replaced(jobs);
     }
 
     /// Keeps handling `--halt` feedback until all jobs have finished.

@@ -301,7 +301,9 @@ fn check(seed: u64) {
             changed.dedup();
         }
         assert_eq!(user.ok("cat report"), user.ok(PLAIN_LOOP));
-        assert_eq!(user.ok("sort saved/*/files/out"), user.ok("sort fresh/after/sweep/*/out"));
+        // The folders of jobs whose inputs are gone stay.
+        let folders = r#"node batch results sweep --json | sed 's|.*"JOB_ID":"\([^"]*\)".*|saved/\1/files/out|'"#;
+        assert_eq!(user.ok(&format!("sort $({folders})")), user.ok("sort fresh/after/sweep/*/out"));
         assert_eq!(ran, changed);
         if has_remark {
             user.ok(&format!("grep -x 'remark {round}' .report.edited-*"));

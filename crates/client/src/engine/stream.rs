@@ -70,8 +70,8 @@ pub trait JobSource {
     /// Reports that this earlier job is kept in place of the one just supplied.
     fn on_kept(&mut self, _job: &JobId) {}
 
-    /// Reports that these earlier jobs were removed from the batch.
-    fn on_removed(&mut self, _jobs: &[JobId]) {}
+    /// Reports that these earlier jobs have given way to new ones for the same inputs.
+    fn on_replaced(&mut self, _jobs: &[JobId]) {}
 
     /// Called after the last submission. It may block until all results are collected.
     fn await_results(&mut self, _record: &mut SubmissionRecord) {}
@@ -110,7 +110,7 @@ impl BatchRun {
             let sent = self.send(source, &mut submitter, &accepted, progress);
             let closed = self.close_if_complete(&submitter, is_first_run, sent.is_ok());
             let elapsed = began.elapsed();
-            source.on_removed(self.update.as_ref().map_or(&[], |update| &update.removed));
+            source.on_replaced(self.update.as_ref().map_or(&[], |update| &update.removed));
             progress(SubmitProgress { is_waiting: false, ..submitter.progress() });
             accepted.close();
             // The inputs and variables no longer need protecting from deletion, because the accepted jobs now refer to

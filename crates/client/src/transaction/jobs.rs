@@ -84,8 +84,8 @@ impl Transaction {
     pub fn decide<'a>(
         &'a self,
         job: &'a JobFiles,
-        mut own: Result<Option<InputFiles>, String>,
-    ) -> Result<Decision<'a>, String> {
+        mut own: io::Result<Option<InputFiles>>,
+    ) -> io::Result<Decision<'a>> {
         let mut incidental = IncidentalFiles::default();
         if let Ok(Some(own)) = &mut own {
             incidental = own.exclude_saved_outputs(&self.saved);
@@ -93,7 +93,7 @@ impl Transaction {
         }
         if let Some(edits) = self.edits.first()
             && let Some(candidate) = self.edit_candidate(job, own.as_ref().ok().and_then(Option::as_ref))
-            && let Some(kept) = edits.already_applied_by(&candidate, &self.saved).map_err(|it| it.to_string())?
+            && let Some(kept) = edits.already_applied_by(&candidate, &self.saved).map_err(io::Error::other)?
         {
             return Ok(Decision::Keep(kept));
         }
@@ -131,8 +131,8 @@ impl Transaction {
         }
     }
 
-    /// Removes the folders of jobs that have left the batch.
-    pub fn on_removed(&self, jobs: &[JobId]) {
+    /// Removes the folders of jobs that new ones have replaced.
+    pub fn on_replaced(&self, jobs: &[JobId]) {
         let Some(dir) = self.folders_in() else { return };
         for job in jobs {
             // A folder that stays is reported with the results.

@@ -59,7 +59,7 @@ impl Transaction<Opened> {
             has_dependencies: job.has_dependencies,
             ..JobFiles::default()
         };
-        if let Decision::Keep(earlier) = transaction.decide(&files, Ok(None)).map_err(io::Error::other)? {
+        if let Decision::Keep(earlier) = transaction.decide(&files, Ok(None))? {
             draft.done_by = Some(earlier);
             if !transaction.run.is_dry_run {
                 transaction.close_records();

@@ -103,8 +103,8 @@ impl Invocation {
         let transaction = opened.begin(&plan, false).unwrap();
         let mut ran = Vec::new();
         for job in jobs() {
-            let Decision::Run(prepared) = transaction.decide(&job, Ok(None))? else { continue };
-            let submit = Submit::new("shell".parse().unwrap(), "run".parse().unwrap(), Json::null());
+            let Decision::Run(prepared) = transaction.decide(&job, Ok(None)).unwrap() else { continue };
+            let submit = Submit::to("shell.run", &serde_json::Value::Null).unwrap();
             prepared.complete(&mut JobDraft::new(submit, JobOptions::default()), &[".".into()]).unwrap();
             let id = &JobId::new(&format!("m-1-{}", &new_key()[..8])).unwrap();
             transaction.on_accepted(job.number, id, &[]);
