@@ -80,7 +80,7 @@ pub fn write(
 }
 
 /// Saves the files and directories that `--output` names, at their paths.
-pub fn save_named(outputs: &JobOutputs, paths: &[PathBuf], saved: &SavedOutputs) -> io::Result<()> {
+pub(crate) fn save_named(outputs: &JobOutputs, paths: &[PathBuf], saved: &SavedOutputs) -> io::Result<()> {
     let save = |path: &PathBuf| {
         let tree = outputs.tree()?;
         let name = requested_output(tree, &outputs.result, &name_in_job(path), paths.len() == 1);
@@ -114,7 +114,7 @@ pub fn folder_of(dir: &Path, job: &JobId) -> PathBuf {
 
 /// Saves a job's outputs in its directory below `dir`. Files saved by an earlier command are replaced only by complete
 /// outputs.
-pub fn save_folder(
+pub(crate) fn save_folder(
     job: &CollectedJob<'_, JobDescription>,
     outputs: &JobOutputs,
     dir: &Path,
@@ -163,7 +163,7 @@ pub fn save_folder(
 }
 
 /// Creates a directory for outputs. The error names it.
-pub fn make_dir(dir: &Path, saved: &SavedOutputs) -> io::Result<()> {
+pub(crate) fn make_dir(dir: &Path, saved: &SavedOutputs) -> io::Result<()> {
     saved.make_dir(dir).map_err(|error| {
         let why = if dir.is_file() { "it is a file; expected a directory".to_owned() } else { error.to_string() };
         io::Error::other(format!("cannot write to {}: {why}", dir.display()))
@@ -183,7 +183,7 @@ fn save_job_files(outputs: &JobOutputs, dir: &Path, within: &TreePath, saved: &S
 }
 
 /// Saves one of a job's output directories. Fails afterwards if part of it may have been left on the worker.
-pub fn save_directory(outputs: &JobOutputs, name: &TreePath, path: &Path, saved: &SavedOutputs) -> io::Result<()> {
+pub(crate) fn save_directory(outputs: &JobOutputs, name: &TreePath, path: &Path, saved: &SavedOutputs) -> io::Result<()> {
     outputs.prepare_parents(name, path, saved)?;
     outputs.save_below(name, path, saved)?;
     match left_behind_names(outputs) {

@@ -56,6 +56,11 @@ impl JobDatasets {
             if name.is_empty() {
                 return Err(wrong("a path inside the current directory, because a dataset is read-only"));
             }
+            // A dataset is read where the worker caches it, so a log that is sent beside it would not be found.
+            let has_commits = |(log, _): (PathBuf, _)| log.metadata().is_ok_and(|found| found.len() > 0);
+            if mutirao_files::sqlite::logs_of(&crate::user_files::canonical(path)).into_iter().any(has_commits) {
+                return Err(wrong("a database without commits in its log; close it, or send it with --input"));
+            }
             self.sent.push(listing::escape(&top.join(&name)));
         }
         Ok(self)

@@ -24,14 +24,14 @@ use crate::user_files::canonical;
 
 /// Files and directories that are not treated as inputs unless a command names them.
 #[derive(Default)]
-pub struct IncidentalFiles {
+pub(crate) struct IncidentalFiles {
     caches: HashMap<TreePath, IncidentalFile>,
     outputs: BTreeMap<TreePath, IncidentalFile>,
 }
 
 /// An entry of [`IncidentalFiles`].
 #[derive(Clone)]
-pub struct IncidentalFile {
+pub(crate) struct IncidentalFile {
     name: TreePath,
     /// The name and the local path of the input that contains it.
     input: (TreePath, PathBuf),
@@ -86,7 +86,7 @@ impl InputFiles {
 
     /// Removes the batch's own unchanged outputs from the inputs, unless all jobs of an update name them, and records
     /// the real inputs in `saved`. Returns the removed entries and any tool caches.
-    pub fn exclude_saved_outputs(&mut self, saved: &SavedOutputs) -> IncidentalFiles {
+    pub(crate) fn exclude_saved_outputs(&mut self, saved: &SavedOutputs) -> IncidentalFiles {
         let mut incidental = IncidentalFiles::default();
         if !saved.may_overlap_inputs() {
             return incidental;
@@ -144,7 +144,7 @@ impl InputFiles {
     }
 
     /// Adds these directories, empty, unless they are inputs already.
-    pub fn add_directories(&mut self, directories: Vec<TreePath>) -> io::Result<()> {
+    pub(crate) fn add_directories(&mut self, directories: Vec<TreePath>) -> io::Result<()> {
         for name in directories {
             if self.scan.tree.resolve(&name).is_none() {
                 self.root = None;
@@ -155,7 +155,7 @@ impl InputFiles {
     }
 
     /// Adds the files returned by [`IncidentalFiles::named`] to the inputs.
-    pub fn add_named(&mut self, files: Vec<IncidentalFile>) -> io::Result<()> {
+    pub(crate) fn add_named(&mut self, files: Vec<IncidentalFile>) -> io::Result<()> {
         let had_inputs = !self.named.is_empty();
         for IncidentalFile { name, input: (top, input), is_directory, stand_in } in files {
             if self.named.contains_key(&name) {
@@ -194,7 +194,7 @@ impl InputFiles {
 impl IncidentalFiles {
     /// The incidental files that a job's parameters name. `outputs` are the paths that the job is known to write, of
     /// which the empty one stands for all.
-    pub fn named(&self, params: &Json, outputs: &[TreePath], saved: &SavedOutputs) -> Vec<IncidentalFile> {
+    pub(crate) fn named(&self, params: &Json, outputs: &[TreePath], saved: &SavedOutputs) -> Vec<IncidentalFile> {
         if self.caches.is_empty() && self.outputs.is_empty() {
             return Vec::new();
         }
@@ -215,7 +215,7 @@ impl IncidentalFiles {
 }
 
 /// The relative paths that the strings in the parameters may refer to. `with_overwritten` includes the targets of `>`.
-pub fn named_paths(params: &Json, with_overwritten: bool) -> Vec<TreePath> {
+pub(crate) fn named_paths(params: &Json, with_overwritten: bool) -> Vec<TreePath> {
     let spec = CommandSpec::parse(params);
     let words = spec.strings_without_outputs().into_iter().flat_map(|text| possible_paths(text, with_overwritten));
     let project = spec.project.as_ref().map(Project::of_job);
@@ -225,7 +225,7 @@ pub fn named_paths(params: &Json, with_overwritten: bool) -> Vec<TreePath> {
 /// The local directories into which a merged job's shell line seems to write: those above a path that is new or an
 /// earlier output, and those that it names and that hold nothing else. A job must never see a directory of data as
 /// empty.
-pub fn output_directories(line: &str, saved: &SavedOutputs) -> Vec<TreePath> {
+pub(crate) fn output_directories(line: &str, saved: &SavedOutputs) -> Vec<TreePath> {
     if line.contains("mkdir") {
         return Vec::new();
     }

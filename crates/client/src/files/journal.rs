@@ -57,7 +57,7 @@ pub(super) struct BatchCommand {
 
 /// What is saved at the path of a [`PostponedOutput`].
 #[derive(Clone, Copy, Default, Deserialize, PartialEq, Serialize)]
-pub enum OutputKind {
+pub(crate) enum OutputKind {
     /// One output, for `--output`.
     #[default]
     Named,

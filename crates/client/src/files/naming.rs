@@ -19,7 +19,7 @@ const WILDCARDS: &[u8] = b"*?[{";
 
 /// The paths that a command names, as they are called in its job's directory.
 #[derive(Default)]
-pub struct CommandNames {
+pub(crate) struct CommandNames {
     paths: BTreeSet<TreePath>,
     /// Each with the text before its first wildcard.
     globs: Vec<(Vec<u8>, TakePattern)>,
@@ -29,7 +29,7 @@ pub struct CommandNames {
 
 impl CommandNames {
     /// The names that all jobs of `each` have, given its command with the placeholders.
-    pub fn of_template(line: &str, project: Option<&Project>) -> CommandNames {
+    pub(crate) fn of_template(line: &str, project: Option<&Project>) -> CommandNames {
         let words = words_of(line, false).into_iter().filter(|word| !word.contains('{'));
         CommandNames::of_words(words, project)
     }

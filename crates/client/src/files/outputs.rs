@@ -223,7 +223,7 @@ impl JobOutputs {
 
     /// Saves output files under paths that the user has named. A failure does not stop the other files, and the error
     /// names the file.
-    pub fn save(&self, files: Vec<(PathBuf, FileEntry)>, saved: &SavedOutputs) -> io::Result<()> {
+    pub(crate) fn save(&self, files: Vec<(PathBuf, FileEntry)>, saved: &SavedOutputs) -> io::Result<()> {
         let mut outcome = Ok(());
         let mut destinations = Vec::new();
         for (path, file) in files {
@@ -235,7 +235,7 @@ impl JobOutputs {
     }
 
     /// Creates the directories above `path`, where the output `name` is to be saved, and restricts them as the job has.
-    pub fn prepare_parents(&self, name: &TreePath, path: &Path, saved: &SavedOutputs) -> io::Result<()> {
+    pub(crate) fn prepare_parents(&self, name: &TreePath, path: &Path, saved: &SavedOutputs) -> io::Result<()> {
         let Some(dir) = path.parent() else { return Ok(()) };
         saved.make_dir(dir).map_err(with_path(path))?;
         if TreePath::from_path(path).as_ref() != Some(name) {
@@ -254,7 +254,7 @@ impl JobOutputs {
     /// Saves the output `name` in place of the user's symlink `path`, if the job got that link's target as an input and
     /// has replaced it. Returns whether it did. Fails if the link leaves the current directory, and the worker has not
     /// reported what the job did.
-    pub fn save_over_link(&self, name: &TreePath, path: &Path, saved: &SavedOutputs) -> io::Result<bool> {
+    pub(crate) fn save_over_link(&self, name: &TreePath, path: &Path, saved: &SavedOutputs) -> io::Result<bool> {
         let link = &canonical_parent(path);
         let (Some(node), true) = (self.tree()?.get(name), link.is_symlink()) else { return Ok(false) };
         let is_outside = || !canonical(path).starts_with(canonical(Path::new("."))) && path.is_file();
@@ -330,7 +330,7 @@ impl JobOutputs {
 
     /// Saves all outputs except `skipped` in the subdirectory `within` of `dir`. The subdirectory is created only if
     /// there is something to save. Nothing is written outside `dir`.
-    pub fn save_all(
+    pub(crate) fn save_all(
         &self,
         dir: &Path,
         within: &TreePath,
@@ -353,7 +353,7 @@ impl JobOutputs {
 
     /// Saves the contents of the output directory `name` in `dir`. Symlinks become copies, because they may point
     /// outside it.
-    pub fn save_below(&self, name: &TreePath, dir: &Path, saved: &SavedOutputs) -> io::Result<()> {
+    pub(crate) fn save_below(&self, name: &TreePath, dir: &Path, saved: &SavedOutputs) -> io::Result<()> {
         self.save_part(&self.tree()?.without_links()?, name, dir, saved)
     }
 

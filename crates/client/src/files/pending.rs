@@ -46,7 +46,7 @@ pub struct PendingJob {
     /// The directory of `each --output-dir`, in which the job gets a folder.
     pub folder_in: Option<PathBuf>,
     /// The merge of `--output .`.
-    pub merge: Option<Arc<OutputMerge>>,
+    pub(crate) merge: Option<Arc<OutputMerge>>,
     /// The `output_dirs` of [`SavedOutputs::new`](super::saved::SavedOutputs::new).
     pub output_dirs: Vec<PathBuf>,
 }

@@ -24,7 +24,7 @@ use mutirao_wire::{BatchName, JobId};
 
 use super::guests::GuestChanges;
 pub(super) use super::journal::FileSource;
-pub use super::journal::OutputKind;
+pub(crate) use super::journal::OutputKind;
 use super::journal::{BatchCommand, JournalChange, JournalEntry, OutputStage, PostponedOutput, SaveJournal, digest_of};
 use super::modes::directory_limit;
 use super::naming::CommandNames;
@@ -44,7 +44,7 @@ const MEASURE_THRESHOLD: u64 = 1_000_000;
 
 /// Tracks the outputs that one invocation saves, and those that earlier invocations saved. Clones share this state.
 #[derive(Clone)]
-pub struct SavedOutputs {
+pub(crate) struct SavedOutputs {
     pub files: UserFiles,
     batch: Option<String>,
     /// The canonical paths of the invocation's output directories.
@@ -105,7 +105,7 @@ impl Default for SavedOutputs {
 
 impl SavedOutputs {
     /// Creates a tracker. `output_dirs` has the paths of `--output` up to any placeholder, and that of `--output-dir`.
-    pub fn new(
+    pub(crate) fn new(
         batch: Option<&BatchName>,
         output_dirs: impl IntoIterator<Item = PathBuf>,
         is_update: bool,
@@ -131,7 +131,7 @@ impl SavedOutputs {
 
     /// Says which command runs, before any inputs are scanned. `digest` identifies it without the inputs of `each`, and
     /// `common_names` has the paths that it names for all jobs.
-    pub fn set_command(&self, digest: u64, common_names: CommandNames) {
+    pub(crate) fn set_command(&self, digest: u64, common_names: CommandNames) {
         let mut state = self.state();
         state.unrecorded_command = Some(digest);
         state.common_names = Arc::new(common_names);
@@ -164,7 +164,7 @@ impl SavedOutputs {
     }
 
     /// A clone that attributes its changes to one job, so that they can be undone separately.
-    pub fn for_job(&self, job: &JobId) -> SavedOutputs {
+    pub(crate) fn for_job(&self, job: &JobId) -> SavedOutputs {
         SavedOutputs { files: self.files.for_job(job), ..self.clone() }
     }
 
@@ -236,7 +236,7 @@ impl SavedOutputs {
     }
 
     /// Whether this invocation uses `--update`, and the file is an earlier output of the batch being updated.
-    pub fn is_updating(&self, path: &Path) -> bool {
+    pub(crate) fn is_updating(&self, path: &Path) -> bool {
         self.is_update && self.is_of_named_batch(&canonical(path))
     }
 
@@ -246,7 +246,7 @@ impl SavedOutputs {
     }
 
     /// Whether any invocation has created this directory.
-    pub fn has_created(&self, dir: &Path) -> bool {
+    pub(crate) fn has_created(&self, dir: &Path) -> bool {
         self.entry(&canonical(dir)).is_some_and(|entry| entry.source == FileSource::Written)
     }
 
@@ -259,7 +259,7 @@ impl SavedOutputs {
     /// Records in the journal which of the inputs at or below `output` are the user's own files, so that later edits
     /// are detected and `--update` never withholds them. `is_in_place` means that the job is meant to rewrite these files
     /// as they are now, so overwriting them loses none of the user's edits.
-    pub fn expect_output(&self, output: &Path, is_in_place: bool) {
+    pub(crate) fn expect_output(&self, output: &Path, is_in_place: bool) {
         let inputs = at_or_below(&self.state().inputs, &canonical(output));
         for (path, (content, is_named)) in inputs {
             let is_user_file = self.entry(&path).is_none_or(|entry| {
@@ -318,7 +318,7 @@ impl SavedOutputs {
     }
 
     /// Creates a directory and any missing parents.
-    pub fn make_dir(&self, dir: &Path) -> io::Result<()> {
+    pub(crate) fn make_dir(&self, dir: &Path) -> io::Result<()> {
         for made in self.files.create_dirs(dir)? {
             self.record(&made, None, FileSource::Written, Vec::new());
         }
@@ -465,7 +465,7 @@ impl SavedOutputs {
     }
 
     /// Updates the journal after an undo, so that a restored file does not count as an edited output.
-    pub fn record_restored(&self, report: &UndoReport) {
+    pub(crate) fn record_restored(&self, report: &UndoReport) {
         for restored in &report.restored {
             let Some(entry) = self.entry(&restored.path) else { continue };
             let content = restored.version.content();
@@ -490,7 +490,7 @@ impl SavedOutputs {
 
     /// Tells the user what guests changed, what the invocation reverted, and how large the trash has grown.
     /// Call this when the invocation finishes.
-    pub fn report(&self) {
+    pub(crate) fn report(&self) {
         self.files.free_space(false);
         self.take_guest_warning().iter().for_each(|text| warn(text));
         let undo = self.files.undo_command().map(|command| format!("; `{PROGRAM} {command}` brings them back"));
@@ -521,19 +521,19 @@ impl SavedOutputs {
     }
 
     /// Records the destinations of the job with this key. Call it before submitting the job.
-    pub fn expect_job(&self, key: &str, paths: &[PathBuf], kind: OutputKind) {
+    pub(crate) fn expect_job(&self, key: &str, paths: &[PathBuf], kind: OutputKind) {
         let key = Some(key.to_owned());
         self.record_unsaved(paths, &PostponedOutput { key, kind, stage: OutputStage::Expected, ..Default::default() });
     }
 
     /// Records the `--output` paths of an earlier job that this run keeps.
-    pub fn expect_kept(&self, job: &JobId, paths: &[PathBuf]) {
+    pub(crate) fn expect_kept(&self, job: &JobId, paths: &[PathBuf]) {
         let stage = OutputStage::Expected;
         self.record_unsaved(paths, &PostponedOutput { job: job.to_string(), stage, ..Default::default() });
     }
 
     /// Records that each job of this run gets a folder in `dir`.
-    pub fn expect_folders(&self, dir: &Path) {
+    pub(crate) fn expect_folders(&self, dir: &Path) {
         self.state().folders = Some(canonical(dir));
         let key = if self.is_update { None } else { self.files.run_id() };
         let kind = OutputKind::Folders;
@@ -543,7 +543,7 @@ impl SavedOutputs {
     }
 
     /// Leaves the paths of a failed or detached job's `--output` as they are, and records them for a later invocation.
-    pub fn postpone(&self, job: &JobId, paths: &[PathBuf]) {
+    pub(crate) fn postpone(&self, job: &JobId, paths: &[PathBuf]) {
         self.record_unsaved(paths, &PostponedOutput { job: job.to_string(), ..Default::default() });
         self.record_postponed();
     }
@@ -554,7 +554,7 @@ impl SavedOutputs {
     }
 
     /// Calls `save` for a job's `--output` paths. They count as unsaved unless it returns true.
-    pub fn saving(&self, job: &JobId, paths: &[PathBuf], save: impl FnOnce() -> io::Result<bool>) -> io::Result<bool> {
+    pub(crate) fn saving(&self, job: &JobId, paths: &[PathBuf], save: impl FnOnce() -> io::Result<bool>) -> io::Result<bool> {
         let stage = OutputStage::Saving;
         self.record_unsaved(paths, &PostponedOutput { job: job.to_string(), stage, ..Default::default() });
         // Resolve the paths first, because an output may be a symlink.
@@ -567,13 +567,13 @@ impl SavedOutputs {
     }
 
     /// Records that nothing is left to save at this destination.
-    pub fn settle(&self, typed: &Path, kind: OutputKind) {
+    pub(crate) fn settle(&self, typed: &Path, kind: OutputKind) {
         let path = self.unsaved_path(typed, kind);
         self.state().journal.record(&path, JournalChange::Settled);
     }
 
     /// Records whether the run or job with this id is undone. No later invocation saves the rest of an undone one.
-    pub fn set_undone(&self, id: &str, is_undone: bool) {
+    pub(crate) fn set_undone(&self, id: &str, is_undone: bool) {
         self.state().journal.record(Path::new(""), JournalChange::Undone(id.to_owned(), is_undone));
     }
 
@@ -615,7 +615,7 @@ impl SavedOutputs {
 
     /// Counts the files that earlier runs saved for the batch, and that it no longer has. Call it once an update has
     /// saved all its outputs. The folders of jobs are counted with the results.
-    pub fn report_leftovers(&self) {
+    pub(crate) fn report_leftovers(&self) {
         let SavedOutputsState { journal, current, has_postponed, folders, .. } = &mut *self.state();
         if !self.is_update || *has_postponed {
             return;
@@ -637,7 +637,7 @@ impl SavedOutputs {
     }
 
     /// During an update, lets an unedited file or link of the batch give way to an output of another type.
-    pub fn clear_path(&self, path: &Path, is_right_kind: fn(&fs::Metadata) -> bool) -> io::Result<()> {
+    pub(crate) fn clear_path(&self, path: &Path, is_right_kind: fn(&fs::Metadata) -> bool) -> io::Result<()> {
         let is_in_the_way = |found: fs::Metadata| !is_right_kind(&found) && !found.is_dir();
         if self.is_update
             && path.symlink_metadata().is_ok_and(is_in_the_way)
@@ -650,7 +650,7 @@ impl SavedOutputs {
 
     /// Removes the folder of a job whose outputs are now saved elsewhere, because it has run again or was merged. A
     /// folder that is not in the journal is set aside instead.
-    pub fn remove_folder(&self, folder: &Path) -> io::Result<()> {
+    pub(crate) fn remove_folder(&self, folder: &Path) -> io::Result<()> {
         // The folder was saved by release 0.3.0 or from another directory, so there is no way to tell whether the user
         // edited it.
         if !self.has_created(folder) && folder.join("exit").exists() {

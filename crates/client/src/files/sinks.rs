@@ -15,7 +15,7 @@ use crate::user_files::{Destination, PartialFile, UserFiles};
 
 /// Replaces the file at `path`: `write` fills a hidden temporary file, which is then renamed. `source` is a tag that
 /// keeps the temporary name distinct from those of other commands.
-pub fn replace(
+pub(crate) fn replace(
     path: &Path,
     source: &str,
     saved: &SavedOutputs,

@@ -60,7 +60,7 @@ use crate::user_files::{FileVersion, canonical, locked};
 
 /// The merge state of one run, shared by the submitting and collecting threads.
 #[derive(Default)]
-pub struct OutputMerge {
+pub(crate) struct OutputMerge {
     /// The prefix of the log's name, which identifies the command.
     prefix: OnceLock<String>,
     /// The merge log. It is unlocked during downloads, so that they do not delay submissions.
@@ -72,7 +72,7 @@ pub struct OutputMerge {
 }
 
 /// A finished job whose changes are to be merged.
-pub struct JobToMerge<'a> {
+pub(crate) struct JobToMerge<'a> {
     pub id: &'a JobId,
     pub is_ok: bool,
     /// The job's shell command line.
@@ -98,14 +98,14 @@ impl OutputMerge {
     /// Looks for interrupted runs of this `command` whose own jobs made the only changes to `inputs`, and returns the
     /// digests that the inputs had before those changes. Call this before [`OutputMerge::start`], because it also names
     /// the log so that a later command can find this run.
-    pub fn original_digests(&self, command: &str, inputs: &InputFiles) -> Vec<String> {
+    pub(crate) fn original_digests(&self, command: &str, inputs: &InputFiles) -> Vec<String> {
         let prefix = self.prefix.get_or_init(|| format!("{:016x}-", digest([command])));
         MergeLog::all(prefix).filter_map(|log| log.original_digest(inputs)).collect()
     }
 
     /// Starts or continues the run with this id. `shared` are the inputs of all jobs, which `digest` identifies.
     /// Outputs that match the valid [patterns](mutirao_files::scan::PathPatterns) in `discards` are left out.
-    pub fn start(&self, run: &str, shared: &InputFiles, digest: &str, discards: &[String]) {
+    pub(crate) fn start(&self, run: &str, shared: &InputFiles, digest: &str, discards: &[String]) {
         let mut log = locked(&self.log);
         let name = self.prefix.get().cloned().unwrap_or_default() + run;
         *log = MergeLog::start(&name).inspect_err(log::warn_unrecorded).unwrap_or_default();
@@ -115,13 +115,13 @@ impl OutputMerge {
     }
 
     /// Records that the jobs start in a directory of this project, whose root must be the current directory.
-    pub fn set_project(&self, project: &Project) {
+    pub(crate) fn set_project(&self, project: &Project) {
         locked(&self.log).record_project(project);
     }
 
     /// Records one job's inputs. If this run's own jobs have edited them, `own` is given the digest from before the
     /// edits, so that the job does not look new and run again.
-    pub fn add_inputs(&self, own: &mut InputFiles) {
+    pub(crate) fn add_inputs(&self, own: &mut InputFiles) {
         own.original_digest = locked(&self.log).original_digest(own);
         locked(&self.log).record_sent(own, own.digest());
     }
@@ -143,17 +143,17 @@ impl OutputMerge {
     }
 
     /// Records a job that was submitted before the run was resumed.
-    pub fn keep(&self, job: &JobId) {
+    pub(crate) fn keep(&self, job: &JobId) {
         locked(&self.log).record_kept(job.as_str());
     }
 
     /// Leaves a job for a later command to merge.
-    pub fn postpone(&self, job: &JobId) {
+    pub(crate) fn postpone(&self, job: &JobId) {
         locked(&self.log).record_end(job.as_str(), false);
     }
 
     /// Takes over a job that an update keeps, so that only this run merges it.
-    pub fn take_over(&self, job: &JobId) {
+    pub(crate) fn take_over(&self, job: &JobId) {
         self.postpone(job);
         let is_other = |log: &MergeLog| log.run != self.run();
         let mut others = locked(&self.others);
@@ -163,7 +163,7 @@ impl OutputMerge {
     }
 
     /// Records that nothing is left to save of this job.
-    pub fn settle(&self, job: &JobId) {
+    pub(crate) fn settle(&self, job: &JobId) {
         locked(&self.log).record_end(job.as_str(), true);
     }
 
@@ -186,19 +186,19 @@ impl OutputMerge {
     }
 
     /// Whether jobs were not merged because they wrote the same files, which a later command might discard.
-    pub fn has_conflicts(&self) -> bool {
+    pub(crate) fn has_conflicts(&self) -> bool {
         locked(&self.differences).has_conflicts()
     }
 
     /// Closes the log of a run that will not be resumed.
-    pub fn finish(&self) {
+    pub(crate) fn finish(&self) {
         locked(&self.log).finish();
     }
 
     /// Merges a job through `saved`, which must be [that job's](SavedOutputs::for_job). Returns the paths that it has
     /// edited in place, or `None` if it has failed or cannot be merged; the [report](OutputMerge::report) then says
     /// why. After an error, the project has none of its changes.
-    pub fn apply(&self, job: &JobToMerge<'_>, saved: &SavedOutputs) -> io::Result<Option<Vec<PathBuf>>> {
+    pub(crate) fn apply(&self, job: &JobToMerge<'_>, saved: &SavedOutputs) -> io::Result<Option<Vec<PathBuf>>> {
         let JobToMerge { id, is_ok, outputs, .. } = *job;
         if !is_ok {
             locked(&self.log).record_end(id.as_str(), false);
@@ -346,7 +346,7 @@ impl OutputMerge {
 
     /// Reports how the merged result differs from running the commands in a local loop. `batch` is the name of the
     /// run's batch.
-    pub fn report(&self, batch: &str) -> SaveReport {
+    pub(crate) fn report(&self, batch: &str) -> SaveReport {
         locked(&self.differences).report(batch)
     }
 
