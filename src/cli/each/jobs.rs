@@ -74,7 +74,10 @@ impl<'a> JobTemplate<'a> {
         let mut draft = JobDraft::new(self.submit(&input).map_err(input_error)?, self.options.clone());
         let files = self.paths.files_of(&input);
         let own = self.paths.claim_outputs(&input, &files.outputs).and_then(|()| self.paths.own_inputs(&input));
-        let job = match transaction.decide(&files, own.map_err(io::Error::other)).map_err(|error| input_error(error.to_string()))? {
+        let job = match transaction
+            .decide(&files, own.map_err(io::Error::other))
+            .map_err(|error| input_error(error.to_string()))?
+        {
             Decision::Run(job) => job,
             Decision::Keep(earlier) => {
                 draft.done_by = Some(earlier);

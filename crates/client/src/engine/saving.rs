@@ -183,7 +183,12 @@ fn save_job_files(outputs: &JobOutputs, dir: &Path, within: &TreePath, saved: &S
 }
 
 /// Saves one of a job's output directories. Fails afterwards if part of it may have been left on the worker.
-pub(crate) fn save_directory(outputs: &JobOutputs, name: &TreePath, path: &Path, saved: &SavedOutputs) -> io::Result<()> {
+pub(crate) fn save_directory(
+    outputs: &JobOutputs,
+    name: &TreePath,
+    path: &Path,
+    saved: &SavedOutputs,
+) -> io::Result<()> {
     outputs.prepare_parents(name, path, saved)?;
     outputs.save_below(name, path, saved)?;
     match left_behind_names(outputs) {

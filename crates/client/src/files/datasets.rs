@@ -6,13 +6,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use mutirao_files::local::with_path;
-use mutirao_files::{TreePath, listing, refused};
+use mutirao_files::{TreePath, listing, refused, sqlite};
 use mutirao_os::version_of;
 use mutirao_wire::Json;
 use mutirao_wire::command::CommandSpec;
 
 use super::inputs::{InputNaming, name_of};
 use super::is_dash;
+use crate::user_files::canonical;
 
 /// A job's datasets, as its parameters list them.
 #[derive(Clone, Debug, Default)]
@@ -57,8 +58,7 @@ impl JobDatasets {
                 return Err(wrong("a path inside the current directory, because a dataset is read-only"));
             }
             // A dataset is read where the worker caches it, so a log that is sent beside it would not be found.
-            let has_commits = |(log, _): (PathBuf, _)| log.metadata().is_ok_and(|found| found.len() > 0);
-            if mutirao_files::sqlite::logs_of(&crate::user_files::canonical(path)).into_iter().any(has_commits) {
+            if sqlite::logs_of(&canonical(path)).next().is_some() {
                 return Err(wrong("a database without commits in its log; close it, or send it with --input"));
             }
             self.sent.push(listing::escape(&top.join(&name)));

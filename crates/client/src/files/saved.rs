@@ -554,7 +554,12 @@ impl SavedOutputs {
     }
 
     /// Calls `save` for a job's `--output` paths. They count as unsaved unless it returns true.
-    pub(crate) fn saving(&self, job: &JobId, paths: &[PathBuf], save: impl FnOnce() -> io::Result<bool>) -> io::Result<bool> {
+    pub(crate) fn saving(
+        &self,
+        job: &JobId,
+        paths: &[PathBuf],
+        save: impl FnOnce() -> io::Result<bool>,
+    ) -> io::Result<bool> {
         let stage = OutputStage::Saving;
         self.record_unsaved(paths, &PostponedOutput { job: job.to_string(), stage, ..Default::default() });
         // Resolve the paths first, because an output may be a symlink.
