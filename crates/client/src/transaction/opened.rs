@@ -20,12 +20,15 @@ use crate::files::merge::OutputMerge;
 use crate::files::naming::CommandNames;
 use crate::files::saved::SavedOutputs;
 
+/// Gives a run's key for the digest of its shared inputs.
+type KeyOf<'a> = dyn Fn(&str) -> String + 'a;
+
 /// The texts under which the progress of a run may be recorded.
 pub struct RunKeys<'a> {
     /// The start of the key of a record that identifies inputs by position.
     pub by_position: String,
-    /// Each gives a key for the digest of the shared inputs. A new run takes the last one.
-    pub by_input: Vec<Box<dyn Fn(&str) -> String + 'a>>,
+    /// The keys that identify inputs by their values. A new run takes the last one.
+    pub by_input: Vec<Box<KeyOf<'a>>>,
 }
 
 impl Transaction<Opened> {
@@ -106,7 +109,7 @@ impl Transaction<Opened> {
         if let Some((shared, outputs)) = plan.shared.as_ref().zip(outputs) {
             plan.content = shared.digest_without(outputs.into_iter());
         }
-        let recorded = |key: &dyn Fn(&str) -> String, merge: Option<&OutputMerge>| {
+        let recorded = |key: &KeyOf<'_>, merge: Option<&OutputMerge>| {
             let originals = merge.zip(plan.shared.as_ref()).map(|(it, shared)| it.original_digests(&key(""), shared));
             let mut all = originals.into_iter().flatten().chain([plan.content.clone()]);
             all.find(|content| plan.has_record(key(content).as_bytes()))

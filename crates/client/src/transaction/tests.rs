@@ -106,7 +106,7 @@ impl Invocation {
             let Decision::Run(prepared) = transaction.decide(&job, Ok(None)).unwrap() else { continue };
             let submit = Submit::to("shell.run", &serde_json::Value::Null).unwrap();
             prepared.complete(&mut JobDraft::new(submit, JobOptions::default()), &[".".into()]).unwrap();
-            let id = &JobId::new(&format!("m-1-{}", &new_key()[..8])).unwrap();
+            let id = &JobId::new(format!("m-1-{}", &new_key()[..8])).unwrap();
             transaction.on_accepted(job.number, id, &[]);
             let result = result_with(&(self.work)(&job.values));
             let ended = CollectedJob {
