@@ -59,11 +59,14 @@ def expected(batch: Batch, number: int) -> dict[str, bytes]:
     return {"files/result": result, f"files/parts/{batch.name}-{number}": result + BLOB, "stdout": printed}
 
 
-def has_expected_bytes(batch: Batch, directory: Path) -> bool:
-    """Compares all outputs but the journal, in the folders that `DIRECTORY/*` names in a shell."""
+def has_expected_bytes(batch: Batch, directory: Path, leftovers: int = 0) -> bool:
+    """Compares all outputs but the journal, in the folders that `DIRECTORY/*` names in a shell.
+
+    `leftovers` more folders are from jobs that an update has dropped.
+    """
     saved = [{str(file.relative_to(job)): file.read_bytes() for file in [*job.glob("stdout"), *job.glob("files/**/*")]
               if file.is_file() and file.name != "journal"} for job in directory.glob("[!.]*")]
-    return len(saved) == batch.size and all(expected(batch, n + 1) in saved for n in range(batch.size))
+    return len(saved) == batch.size + leftovers and all(expected(batch, n + 1) in saved for n in range(batch.size))
 
 
 def write_inputs(batch: Batch, place: Path) -> None:

@@ -43,6 +43,7 @@ class Clients:
         """Repeats the command only if a restart has kept it from submitting anything."""
         machine = self.machine(batch)
         place = machine.home / batch.name
+        leftovers = max(len(list(place.glob("saved/[!.]*"))) - batch.size, 0)
         write_inputs(batch, place)
         machine.hand_over(place)
         while True:
@@ -58,7 +59,7 @@ class Clients:
         if batch.size == 1 and code == 0:
             (place / "saved/1/files/stdout").unlink(missing_ok=True)  # long printed output is also saved as a file
             shutil.copy(place / "client.out", place / "saved/1/stdout")
-        if code != 0 or not has_expected_bytes(batch, place / "saved"):
+        if code != 0 or not has_expected_bytes(batch, place / "saved", leftovers):
             what = f"exited with {code}: {(place / 'client.log').read_text()[-300:]}" if code else "saved other bytes"
             self.losses.append(f"{batch.name}: its {batch.client} client {what}".strip())
 
