@@ -472,6 +472,9 @@ fn with_one_job_at_a_time_each_sees_the_changes_of_those_before_it() {
     project.sh(0, "$0 batch undo s");
     assert_eq!(project.sh(0, "cat a; echo * d/*"), "1 a b d d/c");
 
+    let modes = project.sh(0, "$M -j 1 ::: 'mkdir -m 700 new; chmod 700 d' 'ls -ld d new | cut -c-10'; rmdir new");
+    assert_contains(&modes, "drwx------ drwx------");
+
     // The second job fails until `ok` exists, and the repeated command continues from the first one's changes.
     let step = "'test {} = 2 -o -e $OK && echo $(cat a){} > a'";
     let each = format!("$M -j 1 --halt soon,fail=1 --env OK=$PWD/../ok {step} ::: 2 3 4");

@@ -185,13 +185,15 @@ impl InputFiles {
         let is_sent_as_link = |text: &Vec<u8>| TreeNode::target(name, text).is_some();
         let link = fs::read_link(path).ok().map(|text| text.into_os_string().into_encoded_bytes());
         let link = link.filter(is_sent_as_link);
-        if link.is_none() && path.is_dir() && tree.get(name).is_some_and(TreeNode::is_directory) {
-            return Ok(());
+        if link.is_none() && path.is_dir() {
+            if !tree.get(name).is_some_and(TreeNode::is_directory) {
+                tree.remove(name);
+            }
+            return tree.insert(name.clone(), TreeNode::Directory(FileStamp::at(path)?.directory_mode()));
         }
         tree.remove(name);
         match link {
             Some(text) => tree.insert(name.clone(), TreeNode::Link(text)),
-            None if path.is_dir() => tree.insert(name.clone(), TreeNode::DIRECTORY),
             None if path.is_file() => self.scan.add(name.clone(), Path::new(""), path, &Exclusions::default()),
             None => Ok(()),
         }

@@ -298,6 +298,10 @@ impl OutputMerge {
         for write in replacements.filter(|write| !write.is_present() || !write.node.is_directory()) {
             log.record_change(&write.name, job.as_str(), FileVersion::of(&write.node));
         }
+        // The job may have restricted the permissions of a directory that exists.
+        let is_real = |name: &TreePath| name.to_path().is_ok_and(|path| !path.is_symlink());
+        let directories = plan.writes.iter().filter(|write| write.node.is_directory() && is_real(&write.name));
+        log.unforwarded.extend(directories.map(|write| write.name.clone()));
     }
 
     /// Logs the appends, whose outcome is known only afterwards. A killed client's are in their files' ledgers.
