@@ -7,7 +7,8 @@ use std::collections::{HashMap, HashSet};
 use std::io::{self, Write};
 use std::sync::LazyLock;
 
-use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
+use mutirao_wire::observation::ESCAPED;
+use percent_encoding::{percent_decode_str, percent_encode};
 
 use crate::tree::MAX_DEPTH;
 use crate::{FileEntry, Object, Tree, TreeNode, TreePath, refused};
@@ -19,8 +20,6 @@ const OWN_LISTING_THRESHOLD: usize = 32;
 pub const MAX_LISTING_BYTES: u64 = 256 << 20;
 
 static EMPTY_LISTING: LazyLock<Object> = LazyLock::new(|| Object::of(b""));
-
-const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
 /// The bytes of listings, by content hash.
 pub type ListingMap = HashMap<Object, Vec<u8>>;

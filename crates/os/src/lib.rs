@@ -9,6 +9,7 @@ mod directories;
 pub mod fingerprints;
 pub mod inotify;
 mod network_disks;
+pub mod observed;
 mod permissions;
 mod program;
 mod removal;

@@ -10,6 +10,7 @@ mod json_hints;
 mod json_stream;
 pub mod limits;
 pub mod line;
+pub mod observation;
 pub mod shell;
 mod stream;
 pub mod text;

@@ -21,6 +21,7 @@ use mutirao_files::scan::is_ignore_file;
 use mutirao_files::{FileEntry, MAX_ENTRIES, Object, Tree, TreeNode, TreePath, listing, refused};
 use mutirao_os::FileStamp;
 use mutirao_wire::checkpoint::{CheckpointNotes, MAX_NOTES_BYTES, NOTES_FILE, PRINTED_FILE};
+use mutirao_wire::observation::{OBSERVED_FIELD, OBSERVED_FILE, Observation};
 use mutirao_wire::setup::is_from_neighbour;
 use mutirao_wire::{Address, JobId, JobRef, Json};
 
@@ -156,6 +157,21 @@ impl JobOutputs {
             Some(TreeNode::File(file)) => Some(*file),
             _ => None,
         })
+    }
+
+    /// What the job has used. `None` if it was not observed. Only a large report is fetched from the master.
+    pub fn observation(&self) -> io::Result<Option<Observation>> {
+        let Some(member) = self.result.member(OBSERVED_FIELD) else { return Ok(None) };
+        if member.as_str() != "true" {
+            return Ok(Some(serde_json::from_str(member.as_str())?));
+        }
+        let file = self.tree()?.get(&attached::hidden_name(OBSERVED_FILE));
+        let Some(TreeNode::File(file)) = file else {
+            return Ok(Some(Observation { is_incomplete: true, ..Observation::default() }));
+        };
+        let mut text = Vec::new();
+        self.copy(file, &mut text)?;
+        Ok(Some(serde_json::from_slice(&text)?))
     }
 
     /// Whether this local file may have been an input of the job. Only the name is compared, because the file may have

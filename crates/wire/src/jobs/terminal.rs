@@ -95,6 +95,9 @@ pub struct TerminalSnapshot {
     /// Whether the user has piped or redirected input that was not sent. The command then fails if it reads any.
     #[serde(skip_serializing_if = "Not::not")]
     pub withholds_input: bool,
+    /// Whether the worker observes the command, if it can, and reports what it has [used](crate::observation).
+    #[serde(skip_serializing_if = "Not::not")]
+    pub observes: bool,
     /// The user's umask, which the command gets in place of the worker's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub umask: Option<u16>,

@@ -121,6 +121,9 @@ pub struct CommandSpec {
     /// Whether the job's memory is only reserved. The command may then use more.
     #[serde(skip_serializing_if = "Not::not")]
     pub may_exceed_memory: bool,
+    /// Whether the command runs without the observer and without its project's own path. A sandbox still applies.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub plain: bool,
     /// Whether the master marks the result [with its origin](super::setup::with_origin), as for a resident command.
     #[serde(skip_serializing_if = "Not::not")]
     pub wants_origin: bool,
@@ -206,6 +209,7 @@ impl From<Value> for CommandSpec {
             conda: read(&source["conda"]),
             python: read(&source["python"]),
             may_exceed_memory: read(&source["may_exceed_memory"]),
+            plain: read(&source["plain"]),
             wants_origin: read(&source["wants_origin"]),
             threads: read(&source["threads"]),
             locale: source["locale"].as_object().map(|members| members.iter().filter_map(text_of).collect()),
@@ -279,6 +283,11 @@ impl CommandSpec {
         if let Some(members) = self.source.as_object_mut() {
             members.remove(key);
         }
+    }
+
+    /// Whether the client wants to know what the command uses.
+    pub fn observes(&self) -> bool {
+        !self.plain && self.terminal.as_ref().is_some_and(|terminal| terminal.observes)
     }
 
     /// The umask of the command. `None` for that of the worker.

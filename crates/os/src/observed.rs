@@ -1,0 +1,44 @@
+//! Reads the versions that an [`Observation`](mutirao_primitives::observation::Observation) holds, so that the worker
+//! that records them and the client that compares them agree.
+
+use std::ffi::OsString;
+use std::fs::{self, Metadata};
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use mutirao_primitives::observation::{Version, escape_path, is_module};
+
+use crate::FileStamp;
+
+/// What is at `path`, without following a link at its end.
+pub fn version_at(path: &Path) -> Version {
+    version_from(path, path.symlink_metadata())
+}
+
+/// Like [`version_at`], but also shows what other machines have just done.
+pub fn current_version(path: &Path) -> Version {
+    version_from(path, crate::current_metadata(path, Path::symlink_metadata))
+}
+
+fn version_from(path: &Path, found: io::Result<Metadata>) -> Version {
+    match found {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Version::Denied,
+        Err(_) => Version::Missing,
+        Ok(found) if found.is_dir() => Version::Directory,
+        Ok(found) if found.is_symlink() => Version::Link(escape_path(&fs::read_link(path).unwrap_or_default())),
+        Ok(found) if found.is_file() => {
+            let stamp = FileStamp::of(&found);
+            Version::Stamp(stamp.size, stamp.modified_nanoseconds(), stamp.changed)
+        }
+        Ok(_) => Version::Special,
+    }
+}
+
+/// The names in a directory. With `only_modules`, these are the [modules](is_module) among them.
+pub fn names_in(dir: &Path, only_modules: bool) -> io::Result<Vec<OsString>> {
+    let mut names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+    if only_modules {
+        names.retain(|name| is_module(name.as_encoded_bytes(), || dir.join(name).join("__init__.py").exists()));
+    }
+    Ok(names)
+}

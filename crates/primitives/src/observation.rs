@@ -1,0 +1,144 @@
+//! What a job has read, listed, missed and written, as its observer reports it. `docs/protocol/observation.md` has the
+//! format.
+//!
+//! A path is *used* when the job opens it, asks for its status, lists it or looks for it in vain. Paths are those that
+//! the job saw, with symbolic links resolved; each link on the way is a use of its own. The system's directories and
+//! the job's software environment are left out, and so are files that the job has created and removed again.
+//!
+//! A report comes from a worker, so a client only compares its paths, and never trusts them.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::ops::Not;
+use std::path::{Path, PathBuf};
+
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
+use serde::{Deserialize, Serialize};
+
+use crate::fingerprint::digest;
+
+/// The member of a command's result that holds its [`Observation`], or `true` if that is in the internal output
+/// [`OBSERVED_FILE`].
+pub const OBSERVED_FIELD: &str = "mutirao.observed";
+
+/// The internal output with an [`Observation`] that is too large for the result.
+pub const OBSERVED_FILE: &str = "observed";
+
+/// The bytes that are percent-encoded in paths, besides those that are not ASCII.
+pub const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
+
+/// The paths that a job has used. The keys are [escaped](escape_path).
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Observation {
+    /// The paths in the job's private directory, relative to it. The directory itself is the empty path.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub inside: BTreeMap<String, PathUse>,
+    /// All others, by their absolute paths. A job in a shared directory has only these.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub outside: BTreeMap<String, PathUse>,
+    /// Whether the job may have used further paths. Everything then counts as used.
+    #[serde(rename = "incomplete", skip_serializing_if = "Not::not")]
+    pub is_incomplete: bool,
+}
+
+/// What a job has done with one path. After it has replaced a file, reading that file is no use.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct PathUse {
+    /// What was there at the first use. A path with [`Version::Missing`] that is not written was looked for in vain.
+    #[serde(skip_serializing_if = "Version::is_missing")]
+    pub before: Version,
+    /// The job has opened the path for reading or editing, has run it, or has moved it away.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub read: bool,
+    /// The job has asked for its status, or has followed it as a link.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub tested: bool,
+    /// The job has opened it for appending.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub appended: bool,
+    /// The job has created, replaced, edited or removed it.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub written: bool,
+    /// What a path that is `written` or `appended` has become when the job has ended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub after: Option<Version>,
+    /// The job has listed this directory. This is the [digest](names_digest) of its entries, without those that the job
+    /// had created, and with those that it had removed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub names: Option<u64>,
+    /// Python has listed this directory for an import. This is the digest of only its [modules](is_module).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub modules: Option<u64>,
+}
+
+impl PathUse {
+    /// Whether the job's result may depend on what was at the path.
+    pub fn is_input(&self) -> bool {
+        self.read || self.tested || self.names.is_some() || self.modules.is_some()
+    }
+
+    /// Whether the job has looked for the path, and has found nothing.
+    pub fn is_missed(&self) -> bool {
+        self.before.is_missing() && self.is_input()
+    }
+
+    /// Whether the job has tried to change the path.
+    pub fn is_output(&self) -> bool {
+        self.written || self.appended
+    }
+}
+
+/// What is at a path, as far as a job can depend on it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Version {
+    #[default]
+    Missing,
+    /// The account may not enter a directory on the way.
+    Denied,
+    Directory,
+    /// A symbolic link, with its escaped target.
+    Link(String),
+    /// A file's size, and the times of its last modification and change, in nanoseconds since 1970.
+    Stamp(u64, i64, i64),
+    /// A file that was sent with the job: the hash and size of its content, as in a listing, and its permissions.
+    Content(String, u32),
+    /// A device, a pipe or a socket.
+    Special,
+}
+
+impl Version {
+    pub fn is_missing(&self) -> bool {
+        *self == Version::Missing
+    }
+}
+
+/// Percent-encodes a path as ASCII without spaces, as in a file listing.
+pub fn escape_path(path: &Path) -> String {
+    percent_encode(path.as_os_str().as_encoded_bytes(), ESCAPED).to_string()
+}
+
+/// The inverse of [`escape_path`]. The path may lead anywhere.
+pub fn unescape_path(text: &str) -> PathBuf {
+    let bytes = Cow::from(percent_decode_str(text));
+    #[cfg(unix)]
+    return <std::ffi::OsString as std::os::unix::ffi::OsStringExt>::from_vec(bytes.into_owned()).into();
+    #[cfg(not(unix))]
+    String::from_utf8_lossy(&bytes).into_owned().into()
+}
+
+/// The digest of a directory's entries: the exclusive or of a digest of each name, so that names can be taken out
+/// again. Python's `__pycache__` does not count.
+pub fn names_digest<T: AsRef<[u8]>>(names: impl IntoIterator<Item = T>) -> u64 {
+    let counted = names.into_iter().filter(|name| name.as_ref() != b"__pycache__");
+    // Numbers of 48 bits survive every JSON parser.
+    counted.fold(0, |all, name| all ^ (digest([name]) >> 16))
+}
+
+/// Whether Python would import an entry of a directory in preference to a module elsewhere. `is_package` tells whether
+/// the entry is a directory with an `__init__.py`.
+pub fn is_module(name: &[u8], is_package: impl FnOnce() -> bool) -> bool {
+    [&b".py"[..], b".pyc", b".so"].iter().any(|suffix| name.ends_with(suffix)) || !name.contains(&b'.') && is_package()
+}
