@@ -10,6 +10,7 @@
 //!   transaction    owns the local files of a run: decides what is kept, applies results, and reports
 //!   user_files     makes every change to the user's files, with a trash and undo;  json_lines: the client's journals
 //!   project        the root and the files of the user's project;  project_run: what a run there decides and says
+//!   outside        whether a job has lacked a file of the user, or has left one on its worker
 //!   own_path       which workers show a job its project at its own path
 //!   batches        summaries and updates of whole batches
 //!   job_output     writes the output of a running job, each byte once;  write_with: a function as a writer
@@ -36,6 +37,7 @@ pub mod job_output;
 mod json_lines;
 mod lock;
 pub mod masters;
+pub mod outside;
 mod own_path;
 pub mod project;
 pub mod project_run;

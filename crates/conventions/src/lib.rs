@@ -5,6 +5,7 @@
 
 pub mod batch_names;
 pub mod expiry;
+pub mod outside_paths;
 pub mod own_workers;
 pub mod software;
 pub mod time_limits;

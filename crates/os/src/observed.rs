@@ -1,14 +1,16 @@
-//! Reads the versions that an [`Observation`](mutirao_primitives::observation::Observation) holds, so that the worker
+//! Reads the versions that an [`Observation`] holds, so that the worker
 //! that records them and the client that compares them agree.
 
+use std::collections::HashSet;
 use std::ffi::OsString;
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use mutirao_primitives::observation::{Version, escape_path, is_module};
+use mutirao_primitives::observation::{Observation, Version, escape_path, is_module, unescape_path};
 
 use crate::FileStamp;
+use crate::fingerprints::directory_id;
 
 /// What is at `path`, without following a link at its end.
 pub fn version_at(path: &Path) -> Version {
@@ -41,4 +43,24 @@ pub fn names_in(dir: &Path, only_modules: bool) -> io::Result<Vec<OsString>> {
         names.retain(|name| is_module(name.as_encoded_bytes(), || dir.join(name).join("__init__.py").exists()));
     }
     Ok(names)
+}
+
+/// Fills in [`directories`](mutirao_primitives::observation::Surroundings::directories). The caller must have the job's
+/// mounts.
+pub fn identify_directories(Observation { outside, surroundings, .. }: &mut Observation) {
+    let mut visited = HashSet::new();
+    for (path, used) in outside.iter() {
+        let path = unescape_path(path);
+        for dir in path.ancestors().skip(usize::from(used.before != Version::Directory)) {
+            if !visited.insert(dir.to_owned()) {
+                break;
+            }
+            let name = escape_path(dir);
+            let has_existed = outside.get(&name).is_none_or(|used| used.before == Version::Directory);
+            if has_existed && let Some(id) = directory_id(dir) {
+                surroundings.directories.insert(name, id);
+                break;
+            }
+        }
+    }
 }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 use serde::{Deserialize, Serialize};
 
-use crate::fingerprint::digest;
+use crate::fingerprint::{DirectoryId, digest};
 
 /// The member of a command's result that holds its [`Observation`], or `true` if that is in the internal output
 /// [`OBSERVED_FILE`].
@@ -40,6 +40,39 @@ pub struct Observation {
     /// Whether the job may have used further paths. Everything then counts as used.
     #[serde(rename = "incomplete", skip_serializing_if = "Not::not")]
     pub is_incomplete: bool,
+    #[serde(skip_serializing_if = "Surroundings::is_unknown")]
+    pub surroundings: Surroundings,
+}
+
+/// Tells a client which of the user's paths the outside ones stand for. All paths are escaped, and as the job saw them.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Surroundings {
+    /// The job's private directory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub root: Option<String>,
+    /// The job's `HOME`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub home: Option<String>,
+    /// The job's `TMPDIR`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub temporary: Option<String>,
+    /// The paths that the job has got from the user, so that it has missed nothing below them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sent: Vec<String>,
+    /// The paths below which whatever the job writes is among its outputs.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub returned: Vec<String>,
+    /// For each outside path, the nearest directory at or above it that the job has not created. If the user has that
+    /// very directory, the job has worked on the user's disk there.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub directories: BTreeMap<String, DirectoryId>,
+}
+
+impl Surroundings {
+    fn is_unknown(&self) -> bool {
+        *self == Surroundings::default()
+    }
 }
 
 /// What a job has done with one path. After it has replaced a file, reading that file is no use.
@@ -61,6 +94,9 @@ pub struct PathUse {
     /// The job has created, replaced, edited or removed it.
     #[serde(skip_serializing_if = "Not::not")]
     pub written: bool,
+    /// The job has tried to write below this path, which was missing.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub destination: bool,
     /// What a path that is `written` or `appended` has become when the job has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub after: Option<Version>,
