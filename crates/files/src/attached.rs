@@ -6,6 +6,7 @@
 //! Some outputs are *internal*: the worker creates them, for example for text that is too long for the result. Each has
 //! its plain name, such as `stdout`, unless the job has a file of that name. In that case it is `.mutirao-stdout`.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::io::{self, Read};
 
@@ -13,6 +14,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mutirao_wire::batch::digest;
 use mutirao_wire::files::{ATTACHED_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE};
+use mutirao_wire::observation::{OBSERVED_FIELD, OBSERVED_FILE};
 use mutirao_wire::setup::ORIGIN_BYTES;
 use mutirao_wire::{Json, MAX_JSON_BYTES};
 use serde::{Deserialize, Serialize};
@@ -39,7 +41,7 @@ pub const DELETED_FILE: &str = "deleted";
 
 /// The usual names of the outputs that the worker itself creates. See `hidden_name` for the name used if the job has a
 /// file of the same name.
-pub const INTERNAL_OUTPUTS: [&str; 5] = [OUTPUT_FILE, RESULT_FILE, LEFT_BEHIND_FILE, "stdout", "stderr"];
+pub const INTERNAL_OUTPUTS: [&str; 6] = [OUTPUT_FILE, RESULT_FILE, LEFT_BEHIND_FILE, OBSERVED_FILE, "stdout", "stderr"];
 
 /// How a command has changed the inputs that are among its outputs.
 #[derive(Debug, Default)]
@@ -114,14 +116,19 @@ impl OutputsSummary {
     ) -> io::Result<bool> {
         let max_bytes =
             MAX_PATHS_BYTES.min(MAX_JSON_BYTES.saturating_sub(result.as_str().len() + 4 * MAX_INLINE_BYTES as usize));
-        let copies = tree.without_links().unwrap_or_default();
+        // The observer's report differs from run to run, and no dependent job gets it.
+        let mut compared = Cow::Borrowed(tree);
+        if let Some(report) = internal_output(tree, result, OBSERVED_FILE) {
+            compared.to_mut().remove(&report);
+        }
+        let copies = compared.without_links().unwrap_or_default();
         let paths = [usize::MAX, 2, 1]
             .into_iter()
             .find_map(|depth| path_digests(&copies, depth, max_bytes))
             .unwrap_or_default();
         let wrote_to_parent = tree.get(&TreePath::default().child(PARENT.as_ref())).is_some();
         let mut summary =
-            OutputsSummary { count, digest: tree.digest(), paths, wrote_to_parent, ..OutputsSummary::default() };
+            OutputsSummary { count, digest: compared.digest(), paths, wrote_to_parent, ..OutputsSummary::default() };
         if root.size.saturating_add(tree.bytes()) <= MAX_INLINE_BYTES && local.listings.len() == 1 {
             summary.listing = Some(String::from_utf8_lossy(&local.listings[&root]).into_owned());
             for (_, file) in tree.files().filter(|(_, file)| file.content.size > 0) {
@@ -283,6 +290,7 @@ pub fn internal_output(tree: &Tree, result: &Json, plain: &str) -> Option<TreePa
         // The names of the outputs left on the worker are normally in the command's result. They are written to a file
         // only if the job is not a command, or if its result is nearly at the size limit.
         LEFT_BEHIND_FILE => result.member("STDOUT").is_none() || result.as_str().len() > MAX_JSON_BYTES / 4 * 3,
+        OBSERVED_FILE => result.member(OBSERVED_FIELD).is_some_and(|report| report.as_str() == "true"),
         _ => true,
     };
     let hidden = Some(hidden_name(plain)).filter(|name| tree.get(name).is_some());

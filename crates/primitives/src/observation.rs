@@ -29,16 +29,13 @@ pub const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
 /// The paths that a job has used. The keys are [escaped](escape_path).
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
-#[serde(default)]
+#[serde(from = "Report", into = "Report")]
 pub struct Observation {
     /// The paths in the job's private directory, relative to it. The directory itself is the empty path.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub inside: BTreeMap<String, PathUse>,
     /// All others, by their absolute paths. A job in a shared directory has only these.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub outside: BTreeMap<String, PathUse>,
     /// Whether the job may have used further paths. Everything then counts as used.
-    #[serde(rename = "incomplete", skip_serializing_if = "Not::not")]
     pub is_incomplete: bool,
     #[serde(skip_serializing_if = "Surroundings::is_unknown")]
     pub surroundings: Surroundings,
@@ -72,6 +69,55 @@ pub struct Surroundings {
 impl Surroundings {
     fn is_unknown(&self) -> bool {
         *self == Surroundings::default()
+    }
+}
+
+/// The JSON form of an [`Observation`].
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+struct Report {
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    inside: BTreeMap<String, PathUse>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    outside: BTreeMap<String, PathUse>,
+    /// The outside paths that were only looked for in vain: for each set of names, joined by slashes, the directories
+    /// that lack them. Most come from searches of `PATH`, which would otherwise be most of a report.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    missed: BTreeMap<String, Vec<String>>,
+    #[serde(skip_serializing_if = "Not::not")]
+    incomplete: bool,
+}
+
+/// How many bytes of paths a [`Report`]'s `missed` may stand for. It could otherwise exhaust the reader's memory.
+const MAX_MISSED_BYTES: usize = 32 << 20;
+
+impl From<Observation> for Report {
+    fn from(Observation { inside, mut outside, is_incomplete }: Observation) -> Report {
+        let is_plain_miss =
+            |used: &PathUse| used.is_missed() && !used.is_output() && used.names.or(used.modules).is_none();
+        let mut names = BTreeMap::<String, Vec<String>>::new();
+        for (path, _) in outside.extract_if(.., |path, used| path.contains('/') && is_plain_miss(used)) {
+            let (dir, name) = path.rsplit_once('/').unwrap_or_default();
+            names.entry(dir.to_owned()).or_default().push(name.to_owned());
+        }
+        let mut missed = BTreeMap::<String, Vec<String>>::new();
+        names.into_iter().for_each(|(dir, names)| missed.entry(names.join("/")).or_default().push(dir));
+        Report { inside, outside, missed, incomplete: is_incomplete }
+    }
+}
+
+impl From<Report> for Observation {
+    fn from(Report { inside, mut outside, missed, incomplete }: Report) -> Observation {
+        let mut bytes = 0;
+        let paths = missed.iter().flat_map(|(names, dirs)| {
+            dirs.iter().flat_map(move |dir| names.split('/').map(move |name| format!("{dir}/{name}")))
+        });
+        let fitting = paths.take_while(|path| {
+            bytes += path.len() + 64;
+            bytes <= MAX_MISSED_BYTES
+        });
+        outside.extend(fitting.map(|path| (path, PathUse { tested: true, ..PathUse::default() })));
+        Observation { inside, outside, is_incomplete: incomplete || bytes > MAX_MISSED_BYTES }
     }
 }
 
@@ -177,4 +223,26 @@ pub fn names_digest<T: AsRef<[u8]>>(names: impl IntoIterator<Item = T>) -> u64 {
 /// the entry is a directory with an `__init__.py`.
 pub fn is_module(name: &[u8], is_package: impl FnOnce() -> bool) -> bool {
     [&b".py"[..], b".pyc", b".so"].iter().any(|suffix| name.ends_with(suffix)) || !name.contains(&b'.') && is_package()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn a_search_of_the_path_names_each_directory_and_program_once() {
+        let miss = PathUse { tested: true, ..PathUse::default() };
+        let paths = ["/a/cat", "/a/ls", "/b/cat", "/b/ls", "/top"].map(|path| (path.to_owned(), miss.clone()));
+        let observation = Observation { outside: paths.into(), ..Observation::default() };
+        assert_eq!(json!(observation), json!({"missed": {"cat/ls": ["/a", "/b"], "top": [""]}}));
+        assert_eq!(from_value::<Observation>(json!(observation)).unwrap(), observation);
+    }
+
+    #[test]
+    fn a_short_report_cannot_stand_for_endless_paths() {
+        let report = json!({"missed": {"n/".repeat(10_000): vec!["d".repeat(1000); 20]}});
+        assert!(from_value::<Observation>(report).unwrap().is_incomplete);
+    }
 }

@@ -1,10 +1,11 @@
 //! Starts child processes, enforces their resource limits, and kills them with all their descendants.
 //!
-//! This crate may use `os`. It knows nothing of jobs and services: its callers decide what runs, and with which limits.
+//! This crate may use `os` and `ptrace`. It knows nothing of jobs and services: its callers decide what runs, and with which limits.
 //!
 //! ```text
 //!   tree          a process with its descendants, and the watchdog that kills them
 //!   sandbox       isolates a process tree from the machine owner's files and processes
+//!   observer      reports the paths that a process tree uses
 //!   view          shows a process tree a directory at another path
 //!   cgroup        the memory limit of this program, and the number of OOM kills
 //!   limits        how many commands the limits on open files and processes allow
@@ -17,6 +18,7 @@ pub mod cgroup;
 pub mod limits;
 #[cfg(unix)]
 mod loader;
+pub mod observer;
 pub mod sandbox;
 pub mod start_error;
 pub mod tree;

@@ -85,6 +85,7 @@ pub struct Workspace {
     pub datasets: OnceLock<Vec<Arc<dyn LocalDataset>>>,
     pub project: OnceLock<JobProject>,
     has_spilled: AtomicBool,
+    pub(super) observation: Mutex<Option<mutirao_wire::observation::Observation>>,
     /// Whether the sandbox has denied a guest something of which its master did not know when it stopped the job.
     pub has_unreported_denial: AtomicBool,
     pub checkpoint: Option<Arc<Checkpoint>>,
@@ -124,6 +125,7 @@ impl Workspace {
             datasets: OnceLock::new(),
             project: OnceLock::new(),
             has_spilled: AtomicBool::new(false),
+            observation: Mutex::default(),
             has_unreported_denial: AtomicBool::new(false),
             checkpoint: None,
             resumes_with_stdout: OnceLock::new(),

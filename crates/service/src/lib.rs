@@ -33,6 +33,7 @@ pub mod gpus;
 mod inner_call;
 mod interface;
 pub mod locale;
+mod observation;
 mod output;
 #[cfg(target_os = "linux")]
 mod parked;

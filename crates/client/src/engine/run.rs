@@ -347,7 +347,9 @@ impl BatchRun {
             after.edited = self.edited_outputs.among(shared, draft.files.as_ref());
         }
         let variables = selection.map(|selection| self.add_variables(draft, selection)).transpose()?.flatten();
-        self.add_terminal(&mut draft.submit, &spec, variables)?;
+        let has_inputs = self.sharing.is_some() || draft.files.is_some() || draft.options.after.is_some();
+        let observes = self.plan.is_update() || spec.dir.is_none() && has_inputs;
+        self.add_terminal(&mut draft.submit, &spec, variables, observes)?;
         self.add_platform(draft, &spec);
         self.inherit_checkpoint(draft)
     }
@@ -390,6 +392,7 @@ impl BatchRun {
         submit: &mut Submit,
         spec: &CommandSpec,
         variables: Option<String>,
+        observes: bool,
     ) -> Result<(), Error> {
         let (Some(survey), true) = (&mut self.plan.settings.survey, is_shell(&submit.service, &submit.method)) else {
             return Ok(());
@@ -397,6 +400,7 @@ impl BatchRun {
         let has_variables = variables.is_some();
         let terminal = TerminalSnapshot {
             variables,
+            observes,
             withholds_input: self.plan.settings.withholds_input,
             ..survey.describe(spec)
         };
@@ -409,6 +413,7 @@ impl BatchRun {
             variables: terminal.variables.clone(),
             only_named_paths: terminal.only_named_paths,
             umask: terminal.umask,
+            observes,
             directory: terminal.directory,
             pwd: terminal.pwd.clone(),
             refuses_copy: terminal.refuses_copy,

@@ -165,12 +165,11 @@ impl JobOutputs {
         if member.as_str() != "true" {
             return Ok(Some(serde_json::from_str(member.as_str())?));
         }
-        let file = self.tree()?.get(&attached::hidden_name(OBSERVED_FILE));
-        let Some(TreeNode::File(file)) = file else {
+        let Some(file) = self.internal_output(OBSERVED_FILE)? else {
             return Ok(Some(Observation { is_incomplete: true, ..Observation::default() }));
         };
         let mut text = Vec::new();
-        self.copy(file, &mut text)?;
+        self.copy(&file, &mut text)?;
         Ok(Some(serde_json::from_slice(&text)?))
     }
 

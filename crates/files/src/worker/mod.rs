@@ -14,6 +14,7 @@ mod replacements;
 mod restore;
 #[cfg(all(test, unix))]
 mod tests;
+mod versions;
 mod watch;
 
 use std::collections::BTreeMap;

@@ -118,7 +118,7 @@ fn run_test_command(has_namespaces: bool) -> io::Result<()> {
     let mut command = Command::new(SHELL);
     command.args(["-c", r#"true >own && true <own && ! (true <"$0")"#]).arg(forbidden).current_dir(&home);
     let options = TreeOptions { is_detached: true, ..TreeOptions::with_grace(Duration::ZERO) };
-    let (tree, exit) = ProcessTree::spawn_with(Some(&sandbox), None, &command, [None, None, None], options)?;
+    let (tree, exit) = ProcessTree::spawn_with(Some(&sandbox), None, None, &command, [None, None, None], options)?;
     let waiter = spawn_small_thread("probe", || exit.wait())?;
     tree.wait(TIMEOUT);
     drop(tree);

@@ -206,6 +206,8 @@ pub struct TreeExit {
     pub violations: Vec<crate::sandbox::SandboxViolation>,
     /// The paths, relative to its private home directory, that a sandboxed tree looked for in vain.
     pub missed_in_home: Vec<String>,
+    /// What an observed tree has used.
+    pub observed: Option<crate::observer::ObserverFindings>,
 }
 
 mod micros {

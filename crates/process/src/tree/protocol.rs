@@ -13,6 +13,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock};
 
+use mutirao_primitives::observation::Observation;
 use mutirao_primitives::time::Time;
 use rustix::io::retry_on_intr;
 use rustix::net::{
@@ -23,6 +24,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{TreeOptions, TreeUsage, children};
+use crate::observer::{ObserverFindings, ObserverSpec};
 use crate::sandbox::SandboxSpec;
 use crate::view::ViewSpec;
 
@@ -40,6 +42,8 @@ pub(super) enum WatchdogRequest {
     RaiseMemory(u64),
     /// Change what the tree's view shows. A pipe comes with it, for the answer: an error message, and a newline.
     UpdateView(Box<ViewSpec>),
+    /// End the observer's report, and begin one for this spec or the same. A pipe comes with it, for the findings.
+    TakeObservation(Option<ObserverSpec>),
     /// Send TERM immediately, and KILL at this time.
     Stop(#[serde(with = "super::micros")] Time),
 }
@@ -59,6 +63,7 @@ pub(super) struct StartRequest {
     #[serde(rename = "cell")]
     pub(super) sandbox: Option<SandboxSpec>,
     pub(super) view: Option<ViewSpec>,
+    pub(super) observer: Option<ObserverSpec>,
     /// Where the process ids of a sandbox with namespaces start, as a fraction of 2^32.
     pub(super) pid_seed: u32,
     /// The soft limit of open files for the tree, if the owner has raised its own.
@@ -94,6 +99,7 @@ impl StartRequest {
         options: TreeOptions,
         sandbox: Option<SandboxSpec>,
         view: Option<ViewSpec>,
+        observer: Option<ObserverSpec>,
     ) -> io::Result<StartRequest> {
         let argv: Vec<OsText> = [command.get_program()].into_iter().chain(command.get_args()).map(OsText::of).collect();
         if argv.iter().any(|word| word.as_ref() == NULL_BYTE) {
@@ -110,7 +116,7 @@ impl StartRequest {
         let mark = uuid::Uuid::new_v4().simple().to_string();
         let pid_seed = if sandbox.is_some() { next_pid_seed() } else { 0 };
         let open_files = children::original_limit();
-        Ok(StartRequest { argv, variables, dir, mark, options, sandbox, view, pid_seed, open_files })
+        Ok(StartRequest { argv, variables, dir, mark, options, sandbox, view, observer, pid_seed, open_files })
     }
 }
 
@@ -131,6 +137,8 @@ pub(super) enum WatchdogReport {
     Failed { code: Option<i32>, text: String },
     /// The tree was not started, because its view cannot be built. This report is final.
     NoView(String),
+    /// The outside paths that an observed tree has missed or created so far.
+    Noticed(Observation),
     /// The first process has exited, but others are still running.
     FirstEnded,
     /// The tree has ended. This report is final.
@@ -153,18 +161,21 @@ pub(super) struct TreeEnd {
     pub(super) busy_threads: u32,
     pub(super) breach: Option<String>,
     pub(super) findings: crate::sandbox::SandboxFindings,
+    pub(super) observed: Option<ObserverFindings>,
 }
 
 /// One end of the socket between owner and watchdog, with the bytes and descriptors received so far.
 pub(super) struct WatchdogLink {
     pub(super) socket: Arc<UnixStream>,
     unread: Vec<u8>,
+    /// How many of the unread bytes are known to have no newline.
+    searched: usize,
     pub(super) descriptors: Vec<OwnedFd>,
 }
 
 impl WatchdogLink {
     pub(super) fn new(socket: impl Into<Arc<UnixStream>>) -> WatchdogLink {
-        WatchdogLink { socket: socket.into(), unread: Vec::new(), descriptors: Vec::new() }
+        WatchdogLink { socket: socket.into(), unread: Vec::new(), searched: 0, descriptors: Vec::new() }
     }
 
     /// Sends a message with at most four descriptors. Blocks if the socket buffer is full.
@@ -207,7 +218,9 @@ impl WatchdogLink {
     /// Returns the next complete message, skipping lines that cannot be parsed.
     pub(super) fn next_message<T: DeserializeOwned>(&mut self) -> Option<T> {
         loop {
-            let end = memchr::memchr(b'\n', &self.unread)?;
+            let searched = std::mem::replace(&mut self.searched, self.unread.len());
+            let end = searched + memchr::memchr(b'\n', &self.unread[searched..])?;
+            self.searched = 0;
             let message = serde_json::from_slice(&self.unread[..end]);
             self.unread.drain(..=end);
             if let Ok(message) = message {

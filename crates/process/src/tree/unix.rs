@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use mutirao_os::now;
 use mutirao_primitives::Stream;
+use mutirao_primitives::observation::Observation;
 use mutirao_primitives::time::Time;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::SendFlags;
@@ -26,6 +27,7 @@ use super::members::TreeMembers;
 use super::protocol::{StartRequest, WatchdogLink, WatchdogReport, WatchdogRequest, encode_line};
 use super::watchdog_main::{mode_for, self_command};
 use super::{KillSchedule, StdioHandles, TreeExit, TreeOptions, children, meter, watchdog};
+use crate::observer::{ObserverFindings, ObserverSpec};
 use crate::sandbox::SandboxSpec;
 use crate::view::{View, ViewError};
 
@@ -116,6 +118,8 @@ pub(super) struct TreeState {
     pub(super) members: TreeMembers,
     /// The tree's memory use in bytes, if it was killed to enforce the memory budget.
     pub(super) evicted_bytes: Option<u64>,
+    /// The observer's latest notice, until it is taken.
+    noticed: Option<Observation>,
 }
 
 impl SharedTree {
@@ -141,13 +145,15 @@ impl ProcessTree {
         streams: StdioHandles,
         options: TreeOptions,
     ) -> io::Result<(ProcessTree, TreeWaiter)> {
-        ProcessTree::spawn_with(None, None, command, streams, options)
+        ProcessTree::spawn_with(None, None, None, command, streams, options)
     }
 
     /// Like [`ProcessTree::spawn`], but inside `sandbox` if one is given. A tree without a sandbox may have a `view`.
+    /// With an `observer` that is [unavailable](crate::observer::unavailable_reason), the tree does not start.
     pub fn spawn_with(
         sandbox: Option<&SandboxSpec>,
         view: Option<&View>,
+        observer: Option<&ObserverSpec>,
         command: &Command,
         streams: StdioHandles,
         options: TreeOptions,
@@ -158,7 +164,13 @@ impl ProcessTree {
         let kind = sandbox.map_or(WatchdogKind::Unsandboxed { is_low_priority, has_view }, |sandbox| {
             WatchdogKind::Sandboxed { is_guest: sandbox.is_guest, has_network: sandbox.has_network, is_low_priority }
         });
-        let start = StartRequest::of(command, options, sandbox.cloned(), view.map(|view| view.spec().clone()))?;
+        let start = StartRequest::of(
+            command,
+            options,
+            sandbox.cloned(),
+            view.map(|view| view.spec().clone()),
+            observer.cloned(),
+        )?;
         let mark = start.mark.clone();
         let request = WatchdogRequest::Start(Box::new(start));
         let null = || File::options().read(true).write(true).open("/dev/null").map(OwnedFd::from);
@@ -183,8 +195,12 @@ impl ProcessTree {
         let id = watchdog.process.as_ref().map(|process| process.id().cast_signed());
         let is_nested = sandbox.is_some_and(|sandbox| sandbox.has_namespaces);
         let members = TreeMembers { watchdog: id, is_nested, first: None, group: None, mark };
-        let state =
-            Mutex::new(TreeState { socket: Some(Arc::clone(&watchdog.link.socket)), members, evicted_bytes: None });
+        let state = Mutex::new(TreeState {
+            socket: Some(Arc::clone(&watchdog.link.socket)),
+            members,
+            evicted_bytes: None,
+            noticed: None,
+        });
         let shared = Arc::new(SharedTree { state, ended: Condvar::new() });
         if options.is_measured {
             super::budget::register(&shared);
@@ -237,18 +253,32 @@ impl ProcessTree {
 
     /// Makes the tree's view show its new source. Unlike other requests, this waits, and the tree must have started.
     pub fn update_view(&self, view: &View) -> io::Result<()> {
-        let socket = self.shared.state().socket.clone().ok_or(io::ErrorKind::BrokenPipe)?;
-        let (mut answers, writer) = super::pipe()?;
-        let request = WatchdogRequest::UpdateView(Box::new(view.spec().clone()));
-        WatchdogLink::new(socket).send(&request, &[writer.as_fd()])?;
-        drop(writer);
-        let mut answer = String::new();
-        answers.read_to_string(&mut answer)?;
+        let answer = self.ask(&WatchdogRequest::UpdateView(Box::new(view.spec().clone())))?;
         match answer.strip_suffix('\n') {
             Some("") => Ok(()),
             Some(error) => Err(io::Error::other(ViewError(error.to_owned()))),
             None => Err(io::ErrorKind::UnexpectedEof.into()),
         }
+    }
+
+    /// Ends the observer's report on a tree that has started, and begins a new one, for the `next` spec if there is one.
+    /// This waits for the watchdog.
+    pub fn take_observation(&self, next: Option<&ObserverSpec>) -> io::Result<ObserverFindings> {
+        Ok(serde_json::from_str(&self.ask(&WatchdogRequest::TakeObservation(next.cloned()))?)?)
+    }
+
+    /// The outside paths that an observed tree has missed or created so far, if there are new ones.
+    pub fn take_notice(&self) -> Option<Observation> {
+        self.shared.state().noticed.take()
+    }
+
+    /// Sends a request with a pipe, and returns what the watchdog writes to that.
+    fn ask(&self, request: &WatchdogRequest) -> io::Result<String> {
+        let socket = self.shared.state().socket.clone().ok_or(io::ErrorKind::BrokenPipe)?;
+        let (answers, writer) = super::pipe()?;
+        WatchdogLink::new(socket).send(request, &[writer.as_fd()])?;
+        drop(writer);
+        io::read_to_string(answers)
     }
 
     /// Abandons a hung watchdog. The waiting thread then kills both the tree and the watchdog.
@@ -394,6 +424,9 @@ impl TreeWaiter {
             });
             if !has_ended && ready.next() == Some(true) {
                 self.receive_reports();
+                if self.shared.state().noticed.is_some() {
+                    wake_at = on_output(None);
+                }
             }
             input = input.filter(|_| self.end.is_none()).and_then(write_some);
         }
@@ -416,6 +449,7 @@ impl TreeWaiter {
                     self.shared.state().members.group = Pid::from_raw(id).filter(|_| self.leads_group);
                 }
                 WatchdogReport::NoView(why) => self.finish(Err(io::Error::other(ViewError(why)))),
+                WatchdogReport::Noticed(paths) => self.shared.state().noticed = Some(paths),
                 WatchdogReport::FirstEnded => self.has_first = false,
                 WatchdogReport::Failed { code: Some(code), .. } => self.finish(Err(io::Error::from_raw_os_error(code))),
                 WatchdogReport::Failed { text, .. } => {
@@ -444,6 +478,7 @@ impl TreeWaiter {
                         denied: end.findings.denied,
                         violations: end.findings.violations,
                         missed_in_home: end.findings.missed_in_home,
+                        observed: end.observed,
                     }));
                 }
             }

@@ -25,9 +25,10 @@ use super::background::{BackgroundWait, JobResources, LINGER};
 use super::deadlines::{SignalDeadlines, StopSignal};
 use super::members::{self, TreeMembers};
 use super::meter::UsageMeter;
-use super::protocol::{StartRequest, TreeEnd, WatchdogLink, WatchdogReport, WatchdogRequest};
+use super::protocol::{StartRequest, TreeEnd, WatchdogLink, WatchdogReport, WatchdogRequest, encode_line};
 use super::watchdog_main::{EXEC_WRAPPER, self_command, take_term};
 use super::{TreeOptions, children};
+use crate::observer::Observer;
 use crate::sandbox::ActiveSandbox;
 use crate::view::mounts;
 
@@ -37,6 +38,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long to wait for processes to exit after KILL, if the tree has no lease. With a lease there is no timeout, so
 /// that the lease is not released while a process still runs.
 const KILL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How many stops of an observed tree are handled before the owner's requests and the deadlines get their turn.
+const STOPS_PER_TURN: usize = 256;
 
 /// Serves the owner's requests until it disconnects. `children` becomes readable when a child exits; it is `None` if
 /// the watchdog is a thread.
@@ -83,6 +87,9 @@ struct WatchedTree {
     unfinished: Vec<String>,
     meter: Option<UsageMeter>,
     sandbox: Option<ActiveSandbox>,
+    observer: Option<Observer>,
+    /// Whether further stops may be waiting, whose SIGCHLD has already been received.
+    has_backlog: bool,
     exceeded_limit: Option<String>,
     /// The id of the first process, until it has been reported to the owner.
     unreported: Option<Pid>,
@@ -126,6 +133,9 @@ impl TreeWatchdog {
                 break;
             }
             self.report_start(&mut tree);
+            if let Some(paths) = tree.observer.as_mut().and_then(|observer| observer.notice(now())) {
+                self.report(&WatchdogReport::Noticed(paths));
+            }
             tree.measure_if_due(now());
             if had_first && tree.members.first.is_none() {
                 self.report(&WatchdogReport::FirstEnded);
@@ -154,8 +164,11 @@ impl TreeWatchdog {
             meter,
             sandbox: sandboxed,
             exceeded_limit,
+            observer,
             ..
         } = tree;
+        // This comes first, because the sandbox removes its mounts.
+        let observed = observer.map(|mut observer| observer.take(None));
         let findings = sandboxed.map(ActiveSandbox::finish).unwrap_or_default();
         WatchdogReport::Ended(Box::new(TreeEnd {
             status,
@@ -170,6 +183,7 @@ impl TreeWatchdog {
             busy_threads: meter.as_ref().map_or(0, UsageMeter::busy_threads),
             breach: exceeded_limit,
             findings,
+            observed,
         }))
     }
 
@@ -205,16 +219,19 @@ impl TreeWatchdog {
         command.stdin(input).stdout(output).stderr(errors);
         let meter = options.is_measured.then(|| UsageMeter::new(options.memory, is_process));
         let job_umask = if is_process { options.umask } else { None };
-        let mut spawn = move || {
-            let own_umask = job_umask.map(set_umask);
-            let child = children::start(&mut command);
-            own_umask.map(set_umask);
-            child.map(|child| Pid::from_child(&child))
+        let spawn = move |mut command: Command| {
+            with_umask(job_umask, || children::start(&mut command)).map(|child| Pid::from_child(&child))
         };
-        let (first, sandboxed) = match start.sandbox {
-            Some(sandbox) => ActiveSandbox::start(sandbox, start.pid_seed, spawn)
-                .map(|(first, sandboxed)| (first, Some(sandboxed)))?,
-            None => (spawn()?, None),
+        let (first, sandboxed, observer) = match (start.sandbox, start.observer) {
+            (Some(sandbox), _) => {
+                let (first, sandboxed) = ActiveSandbox::start(sandbox, start.pid_seed, move || spawn(command))?;
+                (first, Some(sandboxed), None)
+            }
+            (None, Some(spec)) => {
+                let (first, observer) = with_umask(job_umask, || Observer::start(command, spec))?;
+                (first, None, Some(observer))
+            }
+            (None, None) => (spawn(command)?, None, None),
         };
         #[cfg(target_os = "linux")]
         if options.address_space.is_some() {
@@ -247,6 +264,8 @@ impl TreeWatchdog {
             unfinished: Vec::new(),
             meter,
             sandbox: sandboxed,
+            observer,
+            has_backlog: false,
             exceeded_limit: None,
             unreported: Some(first),
         };
@@ -269,6 +288,11 @@ impl TreeWatchdog {
                     // An owner that gets no answer takes that as a failure.
                     let _ = self.link.descriptors.pop().map(|pipe| writeln!(File::from(pipe), "{error}"));
                 }
+                WatchdogRequest::TakeObservation(next) => {
+                    let findings = tree.observer.as_mut().map(|observer| encode_line(&observer.take(next)));
+                    let _ =
+                        self.link.descriptors.pop().zip(findings).map(|(pipe, line)| File::from(pipe).write_all(&line));
+                }
                 WatchdogRequest::Start(_) => {}
             }
         }
@@ -279,7 +303,9 @@ impl TreeWatchdog {
         let wakes_on_first = self.children.is_some() || tree.first_pidfd.is_some();
         let wakes_on_exit = if tree.members.first.is_some() { wakes_on_first } else { tree.members.watchdog.is_some() };
         let next_sample = tree.meter.as_ref().map_or(Time::FAR, |meter| meter.next_sample);
-        let mut until = tree.deadlines.next().min(next_sample);
+        let next_notice = tree.observer.as_ref().map_or(Time::FAR, Observer::next_notice);
+        let mut until =
+            if tree.has_backlog { Time::ZERO } else { tree.deadlines.next().min(next_sample).min(next_notice) };
         if !wakes_on_exit || tree.killed_at.is_some() || tree.background.is_some() {
             until = until.min(now() + POLL_INTERVAL);
         }
@@ -299,6 +325,14 @@ impl TreeWatchdog {
             let _: io::Result<usize> = children.read(&mut [0; 256]);
         }
     }
+}
+
+/// Runs `start` with this umask, if there is one.
+fn with_umask<T>(mask: Option<u16>, start: impl FnOnce() -> T) -> T {
+    let own = mask.map(set_umask);
+    let started = start();
+    own.map(set_umask);
+    started
 }
 
 /// Gives this watchdog and its future children the lowest priority that the system allows. This includes the scheduling
@@ -390,12 +424,26 @@ impl WatchedTree {
 
     /// Reaps the processes that have exited. Returns true if none is left.
     fn reap(&mut self) -> bool {
+        let mut stops = 0;
         loop {
+            self.has_backlog = stops == STOPS_PER_TURN;
+            if self.has_backlog {
+                return false;
+            }
             let ended = match (self.members.watchdog, self.members.first) {
                 (Some(_), _) => wait(WaitOptions::NOHANG),
                 (None, Some(first)) => waitpid(Some(first), WaitOptions::NOHANG),
                 (None, None) => return self.members.running().is_empty(),
             };
+            if let (Ok(Some((thread, status))), Some(observer)) = (&ended, &mut self.observer)
+                && observer.on_status(*thread, status.as_raw())
+            {
+                if observer.has_refused() {
+                    self.deadlines.stop(now(), now());
+                }
+                stops += 1;
+                continue;
+            }
             if let (Ok(Some(_)), Some(meter)) = (&ended, &mut self.meter) {
                 meter.oom.on_reap();
             }

@@ -168,6 +168,19 @@ impl ProcessTree {
     /// Does nothing on Windows.
     pub fn suspend(&self, _is_suspended: bool) {}
 
+    /// Fails, because Windows has no observer.
+    pub fn take_observation(
+        &self,
+        _next: Option<&crate::observer::ObserverSpec>,
+    ) -> io::Result<crate::observer::ObserverFindings> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// `None`, because Windows has no observer.
+    pub fn take_notice(&self) -> Option<mutirao_primitives::observation::Observation> {
+        None
+    }
+
     /// Always false on Windows, where only the [`TreeWaiter`] can detect the exit.
     pub fn has_ended(&self) -> bool {
         false

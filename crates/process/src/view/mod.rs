@@ -151,7 +151,7 @@ fn probe() -> io::Result<()> {
     // The view is built first, so the program need not exist.
     let command = std::process::Command::new(path.path().join("none"));
     let options = TreeOptions::with_grace(std::time::Duration::ZERO);
-    let (_tree, waiter) = ProcessTree::spawn_with(None, Some(&view), &command, [None, None, None], options)?;
+    let (_tree, waiter) = ProcessTree::spawn_with(None, Some(&view), None, &command, [None, None, None], options)?;
     match waiter.wait() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),

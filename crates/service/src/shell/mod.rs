@@ -4,6 +4,7 @@ mod conda;
 mod datasets;
 mod denial;
 mod gpus;
+mod observed;
 mod outputs;
 mod overuse;
 mod project;
@@ -182,8 +183,9 @@ impl ShellService {
             if spec.specifies_setup_or_resident() {
                 return self.run_with_setup(layout, method, spec, context);
             }
-            let prepared = self.prepare_in_project(build_run_command(spec, context)?, layout, method, spec, context)?;
-            run(&prepared, layout, spec.stdin.as_deref(), context)
+            let mut prepared =
+                self.prepare_in_project(build_run_command(spec, context)?, layout, method, spec, context)?;
+            run(&mut prepared, layout, spec, context)
         };
         let work = || self.with_project(method, spec, context, run_in);
         let outcome = self.with_datasets(method, spec, context, || self.with_conda(method, spec, context, work));
@@ -228,15 +230,16 @@ fn command_of(program: &str, arguments: &[impl AsRef<OsStr>]) -> Command {
 
 /// Runs a job's command with its datasets linked into its directory.
 fn run(
-    prepared: &PreparedCommand,
+    prepared: &mut PreparedCommand,
     layout: Option<&ProjectLayout<'_>>,
-    input: Option<&str>,
+    spec: &CommandSpec,
     context: &Context,
 ) -> Result<Value, Failure> {
     context.0.check_start()?;
+    prepared.observe(layout, spec, context);
     let outcome = datasets::with_job_datasets(context, &mut || {
         let _added = layout.map(ProjectLayout::complete).transpose()?;
-        run_to_result(prepared, input, context)
+        run_to_result(prepared, spec.stdin.as_deref(), context)
     });
     if let Some((layout, view)) = layout.zip(prepared.view.as_ref()) {
         layout.collect_outside(view.new_entries());
@@ -254,10 +257,14 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
     // A job without inputs gets an empty file in their place.
     let is_placeholder = |file: &PathBuf| file.ends_with(STDIN_FILE) && file.metadata().is_ok_and(|it| it.len() == 0);
     let lacks_input = prepared.lacks_input && input.is_none() && file.is_none_or(is_placeholder);
+    let stdin_path = file.cloned();
     let file = file.map(File::open).transpose();
     let file = file.map_err(|error| Failure::broken(format!("cannot read the input: {error}")))?;
     let mut outputs = OutputCollector::new(context);
     outputs.warn(&prepared.warnings);
+    if prepared.observer.is_some() {
+        outputs.reserved += crate::observation::RESERVED_BYTES;
+    }
     if let Some(sandbox) = sandbox.filter(|sandbox| sandbox.reruns_on_violation()) {
         outputs.held = denial::HeldOutput::new(sandbox, !prepared.violations.is_empty());
     }
@@ -268,8 +275,27 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
         true => withheld_input::watch(context, |file| execute(prepared, Some(file), None, &mut outputs)),
         _ => execute(prepared, file, input, &mut outputs).map(|end| (end, false)),
     };
-    let (end, has_missed_input) = end
+    let (mut end, has_missed_input) = end
         .map_err(|error| start_failure(&command.get_program().to_string_lossy(), &error, sandbox.is_some(), context))?;
+    let observation = end.observed.as_mut().map(|findings| std::mem::take(&mut findings.observation));
+    let mut outcome = judge(prepared, &end, has_missed_input, outputs);
+    if let Some(mut observation) = observation {
+        // The command has not opened its standard input itself.
+        observed::add_input(&mut observation, stdin_path.as_deref(), context);
+        observed::report(observation, &mut outcome, context);
+    }
+    outcome
+}
+
+/// The outcome of a command that has ended.
+fn judge(
+    prepared: &PreparedCommand,
+    end: &TreeExit,
+    has_missed_input: bool,
+    mut outputs: OutputCollector<'_>,
+) -> Result<Value, Failure> {
+    let context = outputs.context;
+    let sandbox = prepared.sandbox();
     let denial =
         outputs.apply_violations(sandbox, end.denied.as_deref(), &[&prepared.violations[..], &end.violations].concat());
     // After a success, the job's failure names the denied path.
@@ -281,38 +307,38 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
     let started = prepared.stubs.as_ref().map(ProgramStubs::started).unwrap_or_default();
     outputs.differences.versions = started.other_versions;
     let status = end.status.filter(|_| !end.stopped && end.excess_memory.is_none() && end.exceeded_limit.is_none());
-    let result = outputs.result(status, &end);
+    let result = outputs.result(status, end);
     let spill_error = outputs.spill_truncated(&result).filter(|_| context.files().is_some());
     if has_missed_input {
-        return Err(Failure::refused(MISSED_INPUT).with(outputs.result(None, &end)));
+        return Err(Failure::refused(MISSED_INPUT).with(outputs.result(None, end)));
     }
-    if let Some(why) = exceeded_limit(&end, sandbox, context) {
+    if let Some(why) = exceeded_limit(end, sandbox, context) {
         return Err(Failure::refused(why).with(result));
     }
     if let Some(status) = status
-        && let Some(why) = overuse::oom_reason(&end, sandbox)
+        && let Some(why) = overuse::oom_reason(end, sandbox)
     {
         // Omit an exit code of 0, because clients exit with the command's code and the job has failed.
-        let result = if status.success() { outputs.result(None, &end) } else { result };
+        let result = if status.success() { outputs.result(None, end) } else { result };
         return Err(overuse::oom_failure(why, context).with(result));
     }
     // Fail the job if it tried to run a program that this worker lacks, even if it exited with 0. A pipeline or a
     // script may have ignored the failure of the stub that stands in for that program.
-    if let Some(why) = started.missing
+    if let Some(why) = started.missing.or_else(|| observed::obstruction(end.observed.as_ref()?))
         && let Some(status) = status
     {
-        return Err(Failure::refused(why).with(outputs.result(Some(status).filter(|it| !it.success()), &end)));
+        return Err(Failure::refused(why).with(outputs.result(Some(status).filter(|it| !it.success()), end)));
     }
     // A denial overrides success: `cat FILE | wc -l` exits with 0 even if it cannot read the file.
     if let Some(why) = denial
         && status.is_some_and(|status| status.success())
     {
-        return Err(Failure::refused(why).with(outputs.result(None, &end)));
+        return Err(Failure::refused(why).with(outputs.result(None, end)));
     }
-    if let Some(why) = unfinished_work(&end)
+    if let Some(why) = unfinished_work(end)
         && status.is_some_and(|status| status.success())
     {
-        return Err(Failure::refused(why).with(outputs.result(None, &end)));
+        return Err(Failure::refused(why).with(outputs.result(None, end)));
     }
     let failure = match (status, spill_error) {
         (None, _) => {
@@ -325,10 +351,10 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
         (Some(status), Some(error)) => {
             let failure = Failure::refused(format!("cannot save the command's output: {error}"));
             // Omit an exit code of 0, because clients exit with the command's code and the job has failed.
-            return Err(failure.with(outputs.result(Some(status).filter(|it| !it.success()), &end)));
+            return Err(failure.with(outputs.result(Some(status).filter(|it| !it.success()), end)));
         }
         (Some(status), None) if status.success() => {
-            overuse::report_cores(&end, context);
+            overuse::report_cores(end, context);
             return Ok(result);
         }
         (Some(status), None) => exit_failure(status, context),
@@ -434,6 +460,7 @@ fn execute(
     let (tree, waiter) = prepared.spawn(streams, options)?;
     let tree = Arc::new(tree);
     let to_stop = Arc::clone(&tree);
+    outputs.observed_tree = prepared.observer.is_some().then(|| Arc::downgrade(&tree));
     outputs.context.0.set_tree(&tree);
     outputs.context.0.allow_raise(&tree);
     let to_protect = checkpoint.clone();

@@ -3,14 +3,16 @@
 use std::borrow::Cow;
 use std::io;
 use std::process::ExitStatus;
+use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mutirao_process::sandbox::{SandboxSpec, SandboxViolation};
-use mutirao_process::tree::TreeExit;
+use mutirao_process::tree::{ProcessTree, TreeExit};
 use mutirao_wire::checkpoint::NEVER_SEEN;
+use mutirao_wire::observation::{OBSERVED_FIELD, Observation};
 use mutirao_wire::slots::{CONFINED_METHOD, ISOLATED_METHOD, SANDBOX_DENIAL, SANDBOX_VIOLATION};
 use mutirao_wire::terminal::{DIFFERENCES, TerminalDifferences};
 use mutirao_wire::usage::ResourceUsage;
@@ -19,9 +21,9 @@ use serde_json::{Value, json};
 
 use super::denial::{self, Denial, DenialScanner, DenialWatch, HeldOutput};
 use super::signal_of;
-use crate::Context;
 use crate::output::Utf8Joiner;
 use crate::spill::CapturedStream;
+use crate::{Context, observation};
 
 /// How many bytes of stdout, and of stderr, are kept in a job's result, which the master stores. This is enough for an
 /// error message with a stack trace, and both streams together usually fit into one protocol message.
@@ -31,6 +33,9 @@ pub(super) const MAX_KEPT_BYTES: usize = 16 * 1024;
 /// reports use at most 10 kB a second.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 const PROGRESS_DELAY_PER_BYTE: Duration = Duration::from_micros(100);
+
+/// How many bytes the missed and written paths may take in a progress report.
+const MAX_NOTICE_BYTES: usize = 16 * 1024;
 
 /// Collects a command's standard output and standard error.
 pub(super) struct OutputCollector<'a> {
@@ -44,6 +49,10 @@ pub(super) struct OutputCollector<'a> {
     pub(super) held: HeldOutput,
     /// How the command's environment differs from the submitter's terminal.
     pub(super) differences: TerminalDifferences,
+    /// The running command, if it is observed.
+    pub(super) observed_tree: Option<Weak<ProcessTree>>,
+    /// The outside paths that it has missed or created so far.
+    noticed: Option<Observation>,
     denial: Denial,
     /// Keeps `denial` up to date while a sandboxed command runs.
     watch: Option<DenialWatch>,
@@ -73,6 +82,8 @@ impl<'a> OutputCollector<'a> {
             denial_scanner: DenialScanner::default(),
             held: HeldOutput::default(),
             differences: TerminalDifferences::default(),
+            observed_tree: None,
+            noticed: None,
             denial: Denial::default(),
             watch: None,
             max_kept: kept,
@@ -122,6 +133,13 @@ impl<'a> OutputCollector<'a> {
             }
             self.has_unreported = self.context.attempt().is_some() && !self.is_setup;
         }
+        if printed.is_none()
+            && let Some(mut noticed) = self.observed_tree.as_ref().and_then(|tree| tree.upgrade()?.take_notice())
+        {
+            super::observed::remove_own_paths(&mut noticed, self.context);
+            self.has_unreported |= self.context.attempt().is_some() && !noticed.outside.is_empty();
+            self.noticed = Some(noticed);
+        }
         let now = Instant::now();
         let reports_gpus = crate::resources::are_gpus_detected() && self.context.attempt().is_some() && !self.is_setup;
         if reports_gpus {
@@ -152,7 +170,12 @@ impl<'a> OutputCollector<'a> {
     /// The result that the job gets if it is cancelled now.
     fn provisional_result(&self) -> Value {
         if !self.is_setup {
-            return self.result(None, &TreeExit::default());
+            let mut result = self.result(None, &TreeExit::default());
+            if let Some(noticed) = self.noticed.clone().filter(|noticed| !noticed.outside.is_empty()) {
+                let room = observation::room_in(&result).min(MAX_NOTICE_BYTES);
+                result[OBSERVED_FIELD] = json!(observation::abridge(noticed, room));
+            }
+            return result;
         }
         let mut result = build_result(None, Default::default(), Default::default());
         self.add_denial(&mut result);

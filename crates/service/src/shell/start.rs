@@ -7,6 +7,7 @@ use std::process::Command;
 use std::{env, io};
 
 use mutirao_process::THREAD_VARIABLES;
+use mutirao_process::observer::ObserverSpec;
 use mutirao_process::sandbox::{SandboxSpec, SandboxViolation};
 use mutirao_process::tree::{ProcessTree, StdioHandles, TreeOptions, TreeWaiter};
 use mutirao_process::view::View;
@@ -38,6 +39,8 @@ pub(super) struct PreparedCommand {
     pub(super) path_variables: Vec<&'static str>,
     /// Shows the job's directory at the path of its project.
     pub(super) view: Option<View>,
+    /// Set if the command runs under the observer.
+    pub(super) observer: Option<ObserverSpec>,
     /// The GPU units that are hidden from the command. `None` if something else decides which it sees.
     pub(super) hidden_cards: Option<Vec<u32>>,
     /// `None` for the worker's umask.
@@ -59,6 +62,7 @@ impl PreparedCommand {
             stubs: None,
             path_variables: Vec::new(),
             view: None,
+            observer: None,
             hidden_cards: None,
             umask: None,
             lacks_input: false,
@@ -72,7 +76,14 @@ impl PreparedCommand {
     pub(super) fn spawn(&self, streams: StdioHandles, options: TreeOptions) -> io::Result<(ProcessTree, TreeWaiter)> {
         let options = TreeOptions { umask: self.umask, ..options };
         #[cfg(unix)]
-        return ProcessTree::spawn_with(self.sandbox(), self.view.as_ref(), &self.command, streams, options);
+        return ProcessTree::spawn_with(
+            self.sandbox(),
+            self.view.as_ref(),
+            self.observer.as_ref(),
+            &self.command,
+            streams,
+            options,
+        );
         #[cfg(windows)]
         ProcessTree::spawn(&self.command, streams, options)
     }

@@ -107,7 +107,7 @@ pub(super) struct ProgramStubs {
     /// The file to which the stubs append their names. It is kept open, so that a sandboxed command cannot substitute
     /// another file through a symlink.
     record: fs::File,
-    _dirs: [TempDir; 2],
+    dirs: [TempDir; 2],
 }
 
 /// What a command's stubs have recorded.
@@ -147,7 +147,12 @@ impl ProgramStubs {
         let bin = write_stubs(stubs.path(), &record_path, &mismatches, is_resident)?;
         command.env("PATH", [bin.as_os_str(), search_path].join(OsStr::new(":")));
         sandbox.into_iter().for_each(|sandbox| sandbox.allow_read(stubs.path()));
-        Ok(Some(ProgramStubs { mismatches, record, _dirs: [stubs, record_dir] }))
+        Ok(Some(ProgramStubs { mismatches, record, dirs: [stubs, record_dir] }))
+    }
+
+    /// The directories with the stubs and their record.
+    pub(super) fn dirs(&self) -> impl Iterator<Item = &Path> {
+        self.dirs.iter().map(TempDir::path)
     }
 
     /// Reads which stubs were started. Call it once, after the command has exited.

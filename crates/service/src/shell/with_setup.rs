@@ -99,7 +99,7 @@ impl ShellService {
         start.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.allow_read(&dir));
         start.violations.extend(lease.violations());
         let (Some(products), None) = (&lease.products, explicit_dir) else {
-            return run(&start, layout, spec.stdin.as_deref(), context);
+            return run(&mut start, layout, spec, context);
         };
         let scratch;
         let work_dir = match (context.files(), start.sandbox()) {
@@ -116,7 +116,7 @@ impl ShellService {
         }
         let _provided =
             products.provide(&work_dir, access.job_files()).map_err(unusable_dir).inspect_err(blame_setup)?;
-        let outcome = run(&start, layout, spec.stdin.as_deref(), context);
+        let outcome = run(&mut start, layout, spec, context);
         if lease.is_modified(start.sandbox_dirs.is_some()) && lease.stop_sharing() {
             return Err(Failure::broken(format!(
                 "a job has changed an environment or a large file of the setup while several jobs used it{}; make that \

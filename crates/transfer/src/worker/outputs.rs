@@ -19,6 +19,7 @@ use mutirao_state_machine::Outcome;
 use mutirao_store::files::{DATASETS, FILES, SETUPS};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE};
+use mutirao_wire::observation::OBSERVED_FILE;
 use mutirao_wire::{Json, MAX_JSON_BYTES, Stream};
 use serde_json::Value;
 
@@ -80,6 +81,7 @@ pub(super) fn deliver(
     outcome: &mut Outcome,
 ) -> io::Result<()> {
     explain_noexec(checkout, outcome);
+    attach_observation(workspace, checkout, outcome);
     let is_merged = is_merged(expected);
     let max_bytes = run_files.instructions.max_bytes;
     let mut outputs = if is_merged { checkout.changes(max_bytes)? } else { checkout.outputs(max_bytes)? };
@@ -100,7 +102,7 @@ pub(super) fn deliver(
     if !outputs.left_behind.is_empty() {
         report_skipped(&outputs.left_behind, workspace, outcome)?;
     }
-    for name in [RESULT_FILE, LEFT_BEHIND_FILE, Stream::Out.as_str(), Stream::Err.as_str()] {
+    for name in [RESULT_FILE, LEFT_BEHIND_FILE, OBSERVED_FILE, Stream::Out.as_str(), Stream::Err.as_str()] {
         checkout.add_internal(&mut outputs, name);
     }
     let deleted = deleted_by_command(workspace, std::mem::take(&mut outputs.deleted));
@@ -135,6 +137,18 @@ pub(super) fn deliver(
     }
     super::cache::cache_outputs(run_files, &outputs.local, started.elapsed());
     if outputs.refusals.is_empty() { Ok(()) } else { Err(refused(join_truncated(&outputs.refusals, "; "))) }
+}
+
+/// Adds the observer's report to the result, with the versions of the inputs.
+fn attach_observation(workspace: &Workspace, checkout: &Checkout, outcome: &mut Outcome) {
+    if let Some(mut observation) = workspace.take_observation()
+        && let Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. } = outcome
+    {
+        checkout.name_inputs(&mut observation);
+        let mut fields = result.value();
+        workspace.attach_observation(observation, &mut fields);
+        *result = Json::of(&fields);
+    }
 }
 
 /// Whether `name` is one that the worker itself creates next to its run directories.

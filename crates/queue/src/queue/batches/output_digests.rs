@@ -12,6 +12,7 @@ use mutirao_state_machine::JobNumber;
 use mutirao_wire::batch::{digest, sort_by_position};
 use mutirao_wire::command::without_terminal;
 use mutirao_wire::files::{ATTACHED_FIELD, RESULT_IN_FILE, is_optional};
+use mutirao_wire::observation::OBSERVED_FIELD;
 use mutirao_wire::usage::ResourceUsage;
 use mutirao_wire::{Json, ServiceName};
 
@@ -154,8 +155,11 @@ impl BatchEditor<'_> {
         let has_files = is_truncated || has_inputs || job.after().is_some() || job.has_checkpoint();
         let mut fields = result.value();
         let attached = fields.get_mut(ATTACHED_FIELD).map(std::mem::take).unwrap_or_default();
+        // What a job has used is no part of what its dependents get.
+        let was_observed = fields.as_object_mut().and_then(|fields| fields.remove(OBSERVED_FIELD)).is_some();
         let printed = fields.to_string();
         let outputs = match attached.get("DIGEST") {
+            _ if !has_files && was_observed => printed.clone(),
             _ if !has_files => result.as_str().to_owned(),
             Some(files) => {
                 fields[ATTACHED_FIELD] = files.clone();

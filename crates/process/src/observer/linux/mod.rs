@@ -1,0 +1,76 @@
+//! The observer of one tree, in its watchdog.
+
+pub(crate) mod calls;
+mod ignored;
+mod imports;
+pub(crate) mod recorder;
+#[cfg(test)]
+mod tests;
+mod tracer;
+
+use std::io;
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use mutirao_os::{locked, now};
+use mutirao_primitives::observation::Observation;
+use mutirao_primitives::time::Time;
+use rustix::process::Pid;
+
+use self::recorder::Recorder;
+use self::tracer::Tracer;
+use super::{ObserverFindings, ObserverSpec};
+
+/// How long a tree runs before its owner is told of missed paths, and between two such notices.
+const NOTICE_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(crate) struct Observer {
+    recorder: Arc<Mutex<Recorder>>,
+    tracer: Tracer,
+    next_notice: Time,
+}
+
+impl Observer {
+    /// Starts a command under the observer. This process must have a single thread, and must pass the status of every
+    /// child to [`Observer::on_status`].
+    pub(crate) fn start(command: Command, spec: ObserverSpec) -> io::Result<(Pid, Observer)> {
+        let recorder = Recorder::new(spec, command.get_current_dir());
+        let mut observer = Observer {
+            recorder: Arc::new(Mutex::new(recorder)),
+            tracer: Tracer::default(),
+            next_notice: now() + NOTICE_INTERVAL,
+        };
+        let first = observer.tracer.start(command, &mut locked(&observer.recorder))?;
+        Ok((first, observer))
+    }
+
+    /// Handles what `wait` has returned. Returns true if the thread had only stopped.
+    pub(crate) fn on_status(&mut self, thread: Pid, status: i32) -> bool {
+        self.tracer.on_status(thread.as_raw_pid(), status, &mut locked(&self.recorder))
+    }
+
+    /// Whether the tree must be killed, because it has tried to repeat an edit.
+    pub(crate) fn has_refused(&self) -> bool {
+        locked(&self.recorder).has_refused()
+    }
+
+    /// When [`Observer::notice`] is due.
+    pub(crate) fn next_notice(&self) -> Time {
+        if locked(&self.recorder).has_news() { self.next_notice } else { Time::FAR }
+    }
+
+    /// The outside paths that the tree has missed or written, if there are new ones and a notice is due.
+    pub(crate) fn notice(&mut self, now: Time) -> Option<Observation> {
+        if now < self.next_notice() {
+            return None;
+        }
+        self.next_notice = now + NOTICE_INTERVAL;
+        Some(locked(&self.recorder).news())
+    }
+
+    /// Ends the report, and begins a new one, for the `next` spec if there is one.
+    pub(crate) fn take(&mut self, next: Option<ObserverSpec>) -> ObserverFindings {
+        ObserverFindings { obstacle: self.tracer.obstacle.take(), ..locked(&self.recorder).take(next) }
+    }
+}

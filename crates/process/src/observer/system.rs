@@ -1,0 +1,38 @@
+//! Replaces the `linux` module on systems without an observer.
+
+use std::io;
+use std::process::Command;
+
+use mutirao_primitives::observation::Observation;
+use mutirao_primitives::time::Time;
+use rustix::process::Pid;
+
+use super::{ObserverFindings, ObserverSpec};
+
+pub(crate) enum Observer {}
+
+impl Observer {
+    pub(crate) fn start(_: Command, _: ObserverSpec) -> io::Result<(Pid, Observer)> {
+        Err(io::Error::other("the observer needs Linux on x86-64 or ARM64"))
+    }
+
+    pub(crate) fn on_status(&mut self, _: Pid, _: i32) -> bool {
+        match *self {}
+    }
+
+    pub(crate) fn has_refused(&self) -> bool {
+        match *self {}
+    }
+
+    pub(crate) fn next_notice(&self) -> Time {
+        match *self {}
+    }
+
+    pub(crate) fn notice(&mut self, _: Time) -> Option<Observation> {
+        match *self {}
+    }
+
+    pub(crate) fn take(&mut self, _: Option<ObserverSpec>) -> ObserverFindings {
+        match *self {}
+    }
+}

@@ -1,0 +1,95 @@
+//! Decides what the observer of a command watches, and turns its findings into the job's report.
+
+use std::path::{Path, PathBuf};
+
+use mutirao_process::observer::{self, ObserverFindings, ObserverSpec, Obstacle};
+use mutirao_wire::command::CommandSpec;
+use mutirao_wire::observation::{Observation, PathUse, Version, escape_path};
+use mutirao_wire::quote;
+use serde_json::Value;
+
+use super::{PreparedCommand, ProjectLayout, conda};
+use crate::{Context, Failure};
+
+impl PreparedCommand {
+    /// Whether this worker can observe the command.
+    pub(super) fn is_observable(&self) -> bool {
+        self.sandbox().is_none() && observer::unavailable_reason().is_none()
+    }
+
+    /// Makes the command run under the observer, if its client wants that and this worker can do it.
+    pub(super) fn observe(&mut self, layout: Option<&ProjectLayout<'_>>, spec: &CommandSpec, context: &Context) {
+        if spec.observes() && self.is_observable() {
+            self.observer = self.observer_spec(layout, context);
+        }
+    }
+
+    /// What an observer of the command would watch. `None` if a path cannot be sent to the watchdog.
+    pub(super) fn observer_spec(&self, layout: Option<&ProjectLayout<'_>>, context: &Context) -> Option<ObserverSpec> {
+        let root = match (layout, context.files()) {
+            (Some(layout), _) => Some(layout.root().to_owned()),
+            (None, Some(files)) => Some(files.dir.canonicalize().ok()?),
+            (None, None) => None,
+        };
+        let software = conda::installed(context).map(|installed| installed.dir.clone());
+        let stubs = self.stubs.iter().flat_map(|stubs| stubs.dirs()).map(Path::to_owned);
+        let scratch = self.scratch.iter().map(|dir| dir.path().to_owned());
+        let own = software.into_iter().chain(stubs).chain(scratch);
+        let ignored = Vec::from_iter(own.filter_map(|dir| dir.canonicalize().ok()));
+        let is_text = root.iter().chain(&ignored).all(|path: &PathBuf| path.to_str().is_some());
+        is_text.then_some(ObserverSpec { root, ignored, guards_since: None })
+    }
+}
+
+/// Why the command has not done what it would have done without the observer, if that is so.
+pub(super) fn obstruction(findings: &ObserverFindings) -> Option<String> {
+    let why = match findings.obstacle.as_ref()? {
+        Obstacle::Tracing(program) => format!("{} needs ptrace, as debuggers and LeakSanitizer do", quote(program, 32)),
+        Obstacle::Privileges(program) => format!("{} needs the privileges of a setuid program", quote(program, 32)),
+    };
+    Some(format!("{why}, which does not work while the job's files are observed; add --plain"))
+}
+
+/// Records the input file that is the command's standard input as read.
+pub(super) fn add_input(observation: &mut Observation, file: Option<&Path>, context: &Context) {
+    if let Some((file, files)) = file.zip(context.files())
+        && let Ok(name) = file.strip_prefix(&files.dir)
+    {
+        // Only its kind matters, because the version of an input is replaced with its content.
+        let unopened = || PathUse { before: Version::Stamp(0, 0, 0), ..PathUse::default() };
+        observation.inside.entry(escape_path(name)).or_insert_with(unopened).read = true;
+    }
+}
+
+/// Adds a command's report to the result in its outcome.
+pub(super) fn report(mut observation: Observation, outcome: &mut Result<Value, Failure>, context: &Context) {
+    remove_own_paths(&mut observation, context);
+    if let Ok(result) | Err(Failure { result: Some(result), .. }) = outcome {
+        crate::observation::submit(observation, result, context.0.workspace.as_deref());
+    }
+}
+
+/// Removes the outside paths that are the worker's own: its setups, its datasets, and the way to the job's directory.
+pub(super) fn remove_own_paths(observation: &mut Observation, context: &Context) {
+    let Some(workspace) = context.0.workspace.as_ref().filter(|_| !observation.outside.is_empty()) else { return };
+    let Some(Ok(runs)) = workspace.root.parent().map(Path::canonicalize) else { return };
+    let run = runs.join(workspace.root.file_name().unwrap_or_default());
+    let output = context.files().map(|files| run.join(files.output.file_name().unwrap_or_default()));
+    let [runs_text, run_text] = [&runs, &run].map(|dir| escape_path(&dir.join("")));
+    let output_text = output.as_deref().map(escape_path);
+    let is_own = |path: &str, used: &PathUse| {
+        if path.starts_with(&run_text) {
+            return output_text.as_deref() == Some(path);
+        }
+        match path.strip_prefix(&runs_text).and_then(|rest| rest.split_once('/')) {
+            // What the job misses or makes beside its directory stands for a path beside the user's.
+            Some((top, _)) => {
+                ["files", "setups", "datasets"].contains(&top)
+                    || top.starts_with("resident-")
+                    || top.starts_with("room-")
+            }
+            None => used.names.is_none() && run_text.strip_prefix(path).is_some_and(|rest| rest.starts_with('/')),
+        }
+    };
+    observation.outside.retain(|path, used| !is_own(path, used));
+}
