@@ -37,7 +37,6 @@ pub struct Observation {
     pub outside: BTreeMap<String, PathUse>,
     /// Whether the job may have used further paths. Everything then counts as used.
     pub is_incomplete: bool,
-    #[serde(skip_serializing_if = "Surroundings::is_unknown")]
     pub surroundings: Surroundings,
 }
 
@@ -86,15 +85,18 @@ struct Report {
     missed: BTreeMap<String, Vec<String>>,
     #[serde(skip_serializing_if = "Not::not")]
     incomplete: bool,
+    #[serde(skip_serializing_if = "Surroundings::is_unknown")]
+    surroundings: Surroundings,
 }
 
 /// How many bytes of paths a [`Report`]'s `missed` may stand for. It could otherwise exhaust the reader's memory.
 const MAX_MISSED_BYTES: usize = 32 << 20;
 
 impl From<Observation> for Report {
-    fn from(Observation { inside, mut outside, is_incomplete }: Observation) -> Report {
-        let is_plain_miss =
-            |used: &PathUse| used.is_missed() && !used.is_output() && used.names.or(used.modules).is_none();
+    fn from(Observation { inside, mut outside, is_incomplete, surroundings }: Observation) -> Report {
+        let is_plain_miss = |used: &PathUse| {
+            used.is_missed() && !used.is_output() && !used.destination && used.names.or(used.modules).is_none()
+        };
         let mut names = BTreeMap::<String, Vec<String>>::new();
         for (path, _) in outside.extract_if(.., |path, used| path.contains('/') && is_plain_miss(used)) {
             let (dir, name) = path.rsplit_once('/').unwrap_or_default();
@@ -102,12 +104,12 @@ impl From<Observation> for Report {
         }
         let mut missed = BTreeMap::<String, Vec<String>>::new();
         names.into_iter().for_each(|(dir, names)| missed.entry(names.join("/")).or_default().push(dir));
-        Report { inside, outside, missed, incomplete: is_incomplete }
+        Report { inside, outside, missed, incomplete: is_incomplete, surroundings }
     }
 }
 
 impl From<Report> for Observation {
-    fn from(Report { inside, mut outside, missed, incomplete }: Report) -> Observation {
+    fn from(Report { inside, mut outside, missed, incomplete, surroundings }: Report) -> Observation {
         let mut bytes = 0;
         let paths = missed.iter().flat_map(|(names, dirs)| {
             dirs.iter().flat_map(move |dir| names.split('/').map(move |name| format!("{dir}/{name}")))
@@ -117,7 +119,7 @@ impl From<Report> for Observation {
             bytes <= MAX_MISSED_BYTES
         });
         outside.extend(fitting.map(|path| (path, PathUse { tested: true, ..PathUse::default() })));
-        Observation { inside, outside, is_incomplete: incomplete || bytes > MAX_MISSED_BYTES }
+        Observation { inside, outside, is_incomplete: incomplete || bytes > MAX_MISSED_BYTES, surroundings }
     }
 }
 
