@@ -29,6 +29,16 @@ fn jobs_start_in_the_subdirectory_and_are_merged_and_undone_from_there() {
 }
 
 #[test]
+fn a_plain_job_gets_its_project_at_another_path() {
+    let project = MergeProject::new();
+    let sh = |code, script: &str| in_subdirectory(&project, code, script);
+    let elsewhere = "$P --plain 'cat {}; pwd > seen' ::: c 2>/dev/null && test $(cat seen) != $PWD";
+    assert_eq!(sh(0, elsewhere), "3");
+    assert_contains(&sh(1, "$0 submit --project --plain -- cat $PWD/c"), "with --plain, jobs do not see the project");
+    assert_contains(&sh(2, "$0 submit --plain sleep.run {}"), "--plain is only for the commands");
+}
+
+#[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn later_commands_and_options_take_paths_as_the_user_types_them() {
     let project = MergeProject::new();

@@ -19,13 +19,17 @@ const HUGE_BYTES: u64 = 200_000_000;
 
 /// A job names the project's absolute path, but would see the project under another one.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "{subject} has the absolute path {root:?}, and no worker can show the project at that path. Use a relative path, or \
-     $JOB_PROJECT for the root; `{PROGRAM} doctor` says what the workers lack"
-)]
-pub struct NoOwnPath {
-    subject: String,
-    root: String,
+pub enum NoOwnPath {
+    #[error(
+        "{subject} has the absolute path {root:?}, and no worker can show the project at that path. Use a relative path, \
+         or $JOB_PROJECT for the root; `{PROGRAM} doctor` says what the workers lack"
+    )]
+    NotOffered { subject: String, root: String },
+    #[error(
+        "{subject} has the absolute path {root:?}, and with --plain, jobs do not see the project at that path. Use a \
+         relative path, or $JOB_PROJECT for the root"
+    )]
+    Plain { subject: String, root: String },
 }
 
 /// Decides which jobs of a run need their project at its own path.
@@ -36,16 +40,25 @@ pub struct OwnPathCheck {
     /// Asks whether any worker can provide that path, if that is known. It is called at most once.
     ask: Option<Box<dyn FnOnce() -> Option<bool> + Send>>,
     is_offered: Option<bool>,
+    is_plain: bool,
 }
 
 impl OwnPathCheck {
     /// `inputs` are the project's files.
     pub fn new(project: &Project, inputs: &InputFiles, ask: impl FnOnce() -> Option<bool> + Send + 'static) -> Self {
         let files = project.files_naming_root(inputs).into_iter().collect();
-        OwnPathCheck { project: project.clone(), files, ask: Some(Box::new(ask)), is_offered: None }
+        OwnPathCheck { project: project.clone(), files, ask: Some(Box::new(ask)), is_offered: None, is_plain: false }
+    }
+
+    /// Gives up the own path for all jobs, as `--plain` does.
+    pub fn make_plain(&mut self) {
+        self.is_plain = true;
     }
 
     fn is_unavailable(&mut self) -> bool {
+        if self.is_plain {
+            return true;
+        }
         if let Some(ask) = self.ask.take() {
             self.is_offered = ask();
         }
@@ -58,8 +71,9 @@ impl OwnPathCheck {
         (!self.files.is_empty() && self.is_unavailable()).then(|| {
             let mut files = Vec::from_iter(self.files.iter().map(ToString::to_string));
             files.sort();
+            let who = if self.is_plain { "with --plain, no job sees" } else { "no worker can show" };
             format!(
-                "no worker can show the project at its own path, which is written in {}. A job that uses that path \
+                "{who} the project at its own path, which is written in {}. A job that uses that path \
                  fails, or bypasses the merge and undo; make it relative",
                 format_paths(files)
             )
@@ -80,7 +94,13 @@ impl OwnPathCheck {
         };
         match (self.is_unavailable(), subject) {
             (true, Some(subject)) => {
-                Err(NoOwnPath { subject: printable(&subject), root: self.project.root.to_string_lossy().into_owned() })
+                let subject = printable(&subject);
+                let root = self.project.root.to_string_lossy().into_owned();
+                Err(if self.is_plain {
+                    NoOwnPath::Plain { subject, root }
+                } else {
+                    NoOwnPath::NotOffered { subject, root }
+                })
             }
             (is_unavailable, _) => Ok(!is_unavailable),
         }

@@ -97,6 +97,7 @@ impl<'a> JobTemplate<'a> {
             datasets: Some(&datasets),
             conda: self.args.job.bundle.as_deref(),
             project: project.as_ref(),
+            plain: self.args.job.plain,
             has_files: self.paths.transfers_files,
         };
         command.apply(&mut draft.submit, &mut draft.options).map_err(|error| input_error(error.into()))?;

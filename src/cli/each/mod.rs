@@ -275,7 +275,8 @@ impl EachArgs {
             let mut inputs = paths.shared_inputs()?;
             transaction.leave_out_outputs(&mut inputs);
             if paths.project_jobs.is_none() {
-                paths.project_jobs = self.job.project.jobs(&inputs, self.job.bundle.as_deref(), &self.request.to);
+                let JobSettings { project, bundle, plain, .. } = &self.job;
+                paths.project_jobs = project.jobs(&inputs, bundle.as_deref(), &self.request.to, *plain);
             }
             if let Some(bundle) = &self.job.bundle {
                 bundle.send_with(&mut inputs)?;

@@ -46,6 +46,10 @@ pub(crate) struct JobSettings {
     #[command(flatten)]
     pub(crate) project: ProjectArgs,
 
+    /// Run without the observer, and without the project's own path; for debuggers, sudo and ssh. A sandbox still applies
+    #[arg(long)]
+    pub(crate) plain: bool,
+
     /// Let neighbouring labs run the jobs too; they then get the jobs' commands, variables and files. NODE_NEIGHBOURS=1
     /// makes this the default
     #[arg(long, conflicts_with = "local")]

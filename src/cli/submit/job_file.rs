@@ -163,6 +163,7 @@ impl<'a> JobFile<'a> {
             checkpoints: &job.table.checkpoints,
             datasets: Some(&self.datasets),
             conda: job.bundle.as_deref(),
+            plain: job.plain,
             has_files: !files.input.is_empty() || files.dataset.iter().any(|path| path.is_relative()),
         };
         let settings = JobFileDefaults { defaults, options: &self.options, command };
@@ -247,6 +248,9 @@ impl<'a> JobFile<'a> {
         }
         run_key.extend(self.args.job.run_key_paths().0.bytes());
         run_key.extend(self.datasets.fingerprint().bytes());
+        if self.args.job.plain {
+            run_key.extend(b"plain");
+        }
         let total = stats.total;
         plan.resume_same_jobs(&run_key, total, stats.batches.clone(), inputs);
 

@@ -183,7 +183,7 @@ fn draft(
     let datasets = args.files.datasets()?;
     let mut inputs = args.files.inputs(&args.to.open(), &submit.params, args.job.project.get())?;
     let mut spec = CommandSpec::parse(&submit.params);
-    let mut project = args.job.project.jobs(&inputs, args.job.bundle.as_deref(), &args.to);
+    let mut project = args.job.project.jobs(&inputs, args.job.bundle.as_deref(), &args.to, args.job.plain);
     spec.project = project.as_mut().map(|project| project.spec_for(&spec, &args.job.env)).transpose()?;
     let params = if spec.project.is_some() { &spec.to_params() } else { &submit.params };
     transaction.select_inputs(job, &mut inputs, params)?;
@@ -196,6 +196,7 @@ fn draft(
         datasets: Some(&datasets),
         conda: args.job.bundle.as_deref(),
         project: spec.project.as_ref(),
+        plain: args.job.plain,
         has_files: args.files.transfers_files(&inputs),
         ..CommandOptions::default()
     };

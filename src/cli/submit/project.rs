@@ -73,12 +73,16 @@ impl ProjectArgs {
         inputs: &InputFiles,
         bundle: Option<&SoftwareBundle>,
         to: &ToArgs,
+        is_plain: bool,
     ) -> Option<ProjectJobs> {
         let project = self.get()?;
         project.upload_note(inputs).inspect(|line| eprintln!("{line}"));
         project.environments_note(inputs, bundle.is_some()).inspect(|note| eprintln!("note: {note}"));
         let master = to.open();
         let mut own_path = OwnPathCheck::new(project, inputs, move || own_path_is_offered(&master));
+        if is_plain {
+            own_path.make_plain();
+        }
         own_path.warning().inspect(|warning| eprintln!("warning: {warning}"));
         Some(ProjectJobs { spec: project.spec(bundle.and_then(|it| it.environment.as_deref()), false), own_path })
     }

@@ -31,6 +31,8 @@ pub struct CommandOptions<'a> {
     pub conda: Option<&'a SoftwareBundle>,
     /// The project of `--project`, whose root must be among the job's inputs.
     pub project: Option<&'a ProjectSpec>,
+    /// Whether `--plain` was given.
+    pub plain: bool,
     /// Whether the user gave the job inputs or outputs, so that it runs in a private directory even without `conda`.
     pub has_files: bool,
 }
@@ -46,7 +48,7 @@ impl CommandOptions<'_> {
         let inherited = self.inherited.filter(|inherited| inherited.mode == InheritMode::All);
         let has_software = self.setup.is_some() || self.conda.is_some() || inherited.is_some();
         let has_files = !more_checkpoints.is_empty() || datasets.is_some() || self.project.is_some();
-        if self.env.is_empty() && !has_files && !has_software {
+        if self.env.is_empty() && !has_files && !has_software && !self.plain {
             return Ok(());
         }
         let mut job = CommandBuilder { spec: CommandSpec::parse(&submit.params), submit, options };
@@ -70,6 +72,9 @@ impl CommandOptions<'_> {
         }
         if let Some(project) = self.project {
             job.add_project(project)?;
+        }
+        if self.plain {
+            job.make_plain()?;
         }
         Ok(())
     }
@@ -149,6 +154,12 @@ impl CommandBuilder<'_> {
         self.expect_command("--project is only for the commands of shell.run")?;
         self.spec.project = Some(project.clone());
         self.write_params("--project")
+    }
+
+    fn make_plain(&mut self) -> Result<(), String> {
+        self.expect_command("--plain is only for the commands of shell.run")?;
+        self.spec.plain = true;
+        self.write_params("--plain")
     }
 
     fn expect_shell(&self, option: &str, advice: &str) -> Result<(), String> {

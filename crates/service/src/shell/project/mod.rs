@@ -67,6 +67,7 @@ impl ShellService {
         let is_sandboxed = self.policy_for(method).is_some();
         let (why, remedy) = match view::unavailable_reason() {
             _ if is_sandboxed => ("the job runs in a sandbox", "use relative paths, or $JOB_PROJECT"),
+            _ if spec.plain => ("the job has --plain", "use relative paths, or $JOB_PROJECT"),
             Some(why) => (why, OWN_PATH_REMEDY),
             None => {
                 let layout = ProjectLayout::new(project, true, spec, context)?;
