@@ -17,7 +17,7 @@
 
 #[cfg(unix)]
 #[cfg_attr(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")), path = "linux/mod.rs")]
-mod system;
+pub(crate) mod system;
 
 use std::path::PathBuf;
 use std::sync::LazyLock;

@@ -8,11 +8,16 @@ use mutirao_primitives::time::Time;
 use rustix::process::Pid;
 
 use super::{ObserverFindings, ObserverSpec};
+use crate::sandbox::SandboxSpec;
 
 pub(crate) enum Observer {}
 
 impl Observer {
     pub(crate) fn start(_: Command, _: ObserverSpec) -> io::Result<(Pid, Observer)> {
+        Err(io::Error::other("the observer needs Linux on x86-64 or ARM64"))
+    }
+
+    pub(crate) fn for_sandbox(_: &Command, _: ObserverSpec, _: &SandboxSpec) -> io::Result<Observer> {
         Err(io::Error::other("the observer needs Linux on x86-64 or ARM64"))
     }
 

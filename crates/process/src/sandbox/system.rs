@@ -48,6 +48,7 @@ impl ActiveSandbox {
     pub(crate) fn start<T>(
         _: super::SandboxSpec,
         _: u32,
+        _: Option<&crate::observer::Observer>,
         _: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<(T, ActiveSandbox)> {
         Err(unsupported())

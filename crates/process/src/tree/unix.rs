@@ -48,7 +48,7 @@ thread_local! {
 #[derive(Clone, Copy, PartialEq)]
 enum WatchdogKind {
     Unsandboxed { is_low_priority: bool, has_view: bool },
-    Sandboxed { is_guest: bool, has_network: bool, is_low_priority: bool },
+    Sandboxed { is_guest: bool, has_network: bool, is_low_priority: bool, is_observed: bool },
 }
 
 /// The owner's handle to a watchdog. Dropping it kills the watchdog.
@@ -149,7 +149,7 @@ impl ProcessTree {
     }
 
     /// Like [`ProcessTree::spawn`], but inside `sandbox` if one is given. A tree without a sandbox may have a `view`.
-    /// With an `observer` that is [unavailable](crate::observer::unavailable_reason), the tree does not start.
+    /// Outside a sandbox, with an `observer` that is [unavailable](crate::observer::unavailable_reason), the tree does not start.
     pub fn spawn_with(
         sandbox: Option<&SandboxSpec>,
         view: Option<&View>,
@@ -162,7 +162,12 @@ impl ProcessTree {
         let is_low_priority = options.is_low_priority;
         let has_view = view.is_some();
         let kind = sandbox.map_or(WatchdogKind::Unsandboxed { is_low_priority, has_view }, |sandbox| {
-            WatchdogKind::Sandboxed { is_guest: sandbox.is_guest, has_network: sandbox.has_network, is_low_priority }
+            WatchdogKind::Sandboxed {
+                is_guest: sandbox.is_guest,
+                has_network: sandbox.has_network,
+                is_low_priority,
+                is_observed: observer.is_some(),
+            }
         });
         let start = StartRequest::of(
             command,

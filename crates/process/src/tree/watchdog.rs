@@ -223,9 +223,11 @@ impl TreeWatchdog {
             with_umask(job_umask, || children::start(&mut command)).map(|child| Pid::from_child(&child))
         };
         let (first, sandboxed, observer) = match (start.sandbox, start.observer) {
-            (Some(sandbox), _) => {
-                let (first, sandboxed) = ActiveSandbox::start(sandbox, start.pid_seed, move || spawn(command))?;
-                (first, Some(sandboxed), None)
+            (Some(sandbox), spec) => {
+                let observer = spec.map(|spec| Observer::for_sandbox(&command, spec, &sandbox)).transpose()?;
+                let spawn = move || spawn(command);
+                let (first, sandboxed) = ActiveSandbox::start(sandbox, start.pid_seed, observer.as_ref(), spawn)?;
+                (first, Some(sandboxed), observer)
             }
             (None, Some(spec)) => {
                 let (first, observer) = with_umask(job_umask, || Observer::start(command, spec))?;

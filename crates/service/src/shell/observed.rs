@@ -14,7 +14,7 @@ use crate::{Context, Failure};
 impl PreparedCommand {
     /// Whether this worker can observe the command.
     pub(super) fn is_observable(&self) -> bool {
-        self.sandbox().is_none() && observer::unavailable_reason().is_none()
+        self.sandbox().is_some() || observer::unavailable_reason().is_none()
     }
 
     /// Makes the command run under the observer, if its client wants that and this worker can do it.
@@ -29,7 +29,9 @@ impl PreparedCommand {
         let root = match (layout, context.files()) {
             (Some(layout), _) => Some(layout.root().to_owned()),
             (None, Some(files)) => Some(files.dir.canonicalize().ok()?),
-            (None, None) => None,
+            (None, None) => {
+                self.sandbox().map(|it| it.home.clone()).filter(|home| self.command.get_current_dir() == Some(home))
+            }
         };
         let software = conda::installed(context).map(|installed| installed.dir.clone());
         let stubs = self.stubs.iter().flat_map(|stubs| stubs.dirs()).map(Path::to_owned);

@@ -39,7 +39,7 @@ pub(super) const LEGACY_CALLS: &[c_long] = &[
 pub(super) const LEGACY_CALLS: &[c_long] = &[];
 
 /// The calls that glibc also uses for `fstat`, each with the position of its flags.
-pub(super) const STATUS_CALLS: [(c_long, u32); 2] = [(SYS_newfstatat, 3), (SYS_statx, 2)];
+pub(crate) const STATUS_CALLS: [(c_long, u32); 2] = [(SYS_newfstatat, 3), (SYS_statx, 2)];
 
 /// Tells the recorder what a thread is about to do with this call.
 pub(crate) fn record(recorder: &mut Recorder, thread: i32, number: c_long, arguments: [u64; 6]) {

@@ -87,6 +87,11 @@ impl ImportDetector {
         self.steps.remove(&thread)?.into_listing()
     }
 
+    /// Whether too many threads are remembered. In a sandbox, nothing tells when one has ended.
+    pub(super) fn is_full(&self) -> bool {
+        self.steps.len() > 4096
+    }
+
     pub(super) fn take_undecided(&mut self) -> Vec<Listing> {
         self.steps.drain().filter_map(|(_, step)| step.into_listing()).collect()
     }

@@ -21,12 +21,13 @@ use rustix::process::Pid;
 use self::recorder::Recorder;
 use self::tracer::Tracer;
 use super::{ObserverFindings, ObserverSpec};
+use crate::sandbox::SandboxSpec;
 
 /// How long a tree runs before its owner is told of missed paths, and between two such notices.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct Observer {
-    recorder: Arc<Mutex<Recorder>>,
+    pub(crate) recorder: Arc<Mutex<Recorder>>,
     tracer: Tracer,
     next_notice: Time,
 }
@@ -35,14 +36,19 @@ impl Observer {
     /// Starts a command under the observer. This process must have a single thread, and must pass the status of every
     /// child to [`Observer::on_status`].
     pub(crate) fn start(command: Command, spec: ObserverSpec) -> io::Result<(Pid, Observer)> {
-        let recorder = Recorder::new(spec, command.get_current_dir());
-        let mut observer = Observer {
-            recorder: Arc::new(Mutex::new(recorder)),
-            tracer: Tracer::default(),
-            next_notice: now() + NOTICE_INTERVAL,
-        };
+        let mut observer = Observer::new(Recorder::new(spec, command.get_current_dir(), None));
         let first = observer.tracer.start(command, &mut locked(&observer.recorder))?;
         Ok((first, observer))
+    }
+
+    /// An observer whose recorder the broker of this sandbox calls.
+    pub(crate) fn for_sandbox(command: &Command, spec: ObserverSpec, sandbox: &SandboxSpec) -> io::Result<Observer> {
+        Ok(Observer::new(Recorder::new(spec, command.get_current_dir(), Some(sandbox.shared.clone()))))
+    }
+
+    fn new(recorder: Recorder) -> Observer {
+        let recorder = Arc::new(Mutex::new(recorder));
+        Observer { recorder, tracer: Tracer::default(), next_notice: now() + NOTICE_INTERVAL }
     }
 
     /// Handles what `wait` has returned. Returns true if the thread had only stopped.

@@ -1,6 +1,7 @@
 //! Builds a tree's [`Observation`] from the calls that it is about to make.
 //!
-//! The recorder shares the tree's mounts and account, so it resolves each path as the kernel will.
+//! The recorder shares the tree's mounts and account, so it resolves each path as the kernel will. It is outside the
+//! tree's sandbox, though, and so must not report what the tree may not read.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::{OsStr, OsString};
@@ -19,8 +20,12 @@ use super::ignored::{IgnoredPaths, is_loader_probe, is_python_library, is_within
 use super::imports::{ImportDetector, Listing};
 use crate::observer::{ObserverFindings, ObserverSpec};
 
-/// A report with more paths is incomplete.
-const MAX_PATHS: usize = 200_000;
+/// A report is incomplete if its paths would take more memory, counting [`ENTRY_BYTES`] for each besides its length.
+const MAX_BYTES: usize = 64 << 20;
+const ENTRY_BYTES: usize = 200;
+
+/// The most directories that are remembered.
+const MAX_DIRECTORIES: usize = 10_000;
 
 /// The kernel's limit on the links in one path.
 const MAX_LINKS: usize = 40;
@@ -66,6 +71,10 @@ struct Entry {
 pub(crate) struct Recorder {
     spec: ObserverSpec,
     ignored: IgnoredPaths,
+    /// For a sandboxed tree, the only directories whose content the recorder reads. The tree cannot change these, whereas
+    /// in its own it could swap a link in at any time. The worker knows what those hold anyway.
+    readable: Option<Vec<PathBuf>>,
+    bytes: usize,
     /// By the bytes of their paths, which compare much faster than components.
     entries: BTreeMap<OsString, Entry>,
     /// Paths that are known to be directories, and not links.
@@ -81,10 +90,12 @@ pub(crate) struct Recorder {
 
 impl Recorder {
     /// `dir` is the directory in which the tree starts.
-    pub(crate) fn new(spec: ObserverSpec, dir: Option<&Path>) -> Recorder {
+    pub(crate) fn new(spec: ObserverSpec, dir: Option<&Path>, readable: Option<Vec<PathBuf>>) -> Recorder {
         Recorder {
             ignored: IgnoredPaths::new(spec.ignored.clone(), spec.root.as_deref().into_iter().chain(dir)),
             spec,
+            readable,
+            bytes: 0,
             entries: BTreeMap::new(),
             directories: HashSet::new(),
             libraries: HashSet::new(),
@@ -116,12 +127,16 @@ impl Recorder {
 
     /// Records an access to an absolute path. With `follows`, a link at its end is followed.
     pub(crate) fn record(&mut self, thread: i32, path: &Path, access: Access, follows: bool) {
+        if self.imports.is_full() {
+            self.decide_listings();
+        }
         if let Some((listing, is_import)) = self.imports.on_access(thread, path, access) {
             self.add_listing(listing, is_import);
         }
         let Some(real) = self.resolve(thread, path, follows, access) else { return };
         self.add(&real, access);
         if access == Access::Run
+            && self.may_read(&real)
             && let Some(interpreter) = interpreter_of(&real)
             && let Some(real) = self.resolve(thread, &interpreter, true, Access::Read)
         {
@@ -138,7 +153,9 @@ impl Recorder {
             let below = |top: &Path| PathBuf::from_iter(top.iter().chain(&name));
             if let Some(old) = old.as_deref().map(below) {
                 let version = version_at(&old);
-                if version == Version::Directory && self.entries.len() < MAX_PATHS {
+                if version == Version::Directory && !self.may_read(&old) {
+                    self.is_incomplete |= !self.entries.get(old.as_os_str()).is_some_and(|it| it.is_replaced);
+                } else if version == Version::Directory && self.bytes < MAX_BYTES {
                     let names = names_in(&old, false).unwrap_or_default();
                     moved.extend(names.iter().map(|entry| name.join(entry)));
                     self.add_listing(Listing { dir: old.clone(), names }, false);
@@ -159,7 +176,7 @@ impl Recorder {
         if is_known || self.imports.is_listing(thread, dir) || self.resolve(thread, dir, true, Access::Test).is_none() {
             return;
         }
-        match names_in(dir, false) {
+        match if self.may_read(dir) { names_in(dir, false) } else { Ok(Vec::new()) } {
             Ok(names) => {
                 for listing in self.imports.on_listing(thread, Listing { dir: dir.to_owned(), names }) {
                     self.add_listing(listing, false);
@@ -214,6 +231,7 @@ impl Recorder {
                         self.libraries.insert(real.into());
                         continue 'links;
                     }
+                    Ok(kind) if kind.is_dir() && self.directories.len() >= MAX_DIRECTORIES => self.directories.clear(),
                     Ok(kind) if kind.is_dir() => _ = self.directories.insert(real.clone().into()),
                     Err(_)
                         if !self.is_inside(&real)
@@ -243,6 +261,10 @@ impl Recorder {
         None
     }
 
+    fn may_read(&self, path: &Path) -> bool {
+        self.readable.as_ref().is_none_or(|dirs| dirs.iter().any(|dir| is_within(path, dir)))
+    }
+
     /// Whether a path is in the job's private directory.
     fn is_inside(&self, path: &Path) -> bool {
         self.spec.root.as_ref().is_some_and(|root| is_within(path, root))
@@ -257,7 +279,11 @@ impl Recorder {
     /// Records the use of any installed package as a listing of all, whose names change with their versions.
     fn add_packages(&mut self, library: &Path, rest: &Path) -> Option<PathBuf> {
         let dir = library.join(rest.iter().next()?);
-        if rest.starts_with("site-packages") && !self.is_inside(library) && !self.entries.contains_key(dir.as_os_str())
+        if rest.starts_with("site-packages")
+            && self.may_read(&dir)
+            && !dir.is_symlink()
+            && !self.is_inside(library)
+            && !self.entries.contains_key(dir.as_os_str())
         {
             let names = names_in(&dir, false).unwrap_or_default();
             self.add_listing(Listing { dir, names }, false);
@@ -267,7 +293,8 @@ impl Recorder {
 
     fn entry(&mut self, path: &Path) -> Option<&mut Entry> {
         if !self.entries.contains_key(path.as_os_str()) {
-            if self.entries.len() >= MAX_PATHS {
+            self.bytes += ENTRY_BYTES + path.as_os_str().len();
+            if self.bytes >= MAX_BYTES {
                 self.is_incomplete = true;
                 return None;
             }
@@ -351,6 +378,13 @@ impl Recorder {
         *(if is_import { &mut used.modules } else { &mut used.names }) = digest;
     }
 
+    /// Takes the listings that might be Python's for those of a script.
+    fn decide_listings(&mut self) {
+        for listing in self.imports.take_undecided() {
+            self.add_listing(listing, false);
+        }
+    }
+
     /// The outside paths that the tree has missed or created so far.
     pub(crate) fn news(&mut self) -> Observation {
         self.has_news = false;
@@ -362,9 +396,7 @@ impl Recorder {
 
     /// Ends the report, and begins a new one, for the `next` spec if there is one.
     pub(crate) fn take(&mut self, next: Option<ObserverSpec>) -> ObserverFindings {
-        for listing in self.imports.take_undecided() {
-            self.add_listing(listing, false);
-        }
+        self.decide_listings();
         let is_incomplete = self.is_incomplete || self.has_given_up;
         let mut observation = Observation { is_incomplete, ..Observation::default() };
         // The directories that the tree has created and removed again, which come before their entries.
@@ -396,7 +428,7 @@ impl Recorder {
         }
         let repeated_edit = self.repeated_edit.take();
         let spec = next.unwrap_or_else(|| self.spec.clone());
-        *self = Recorder { has_given_up: self.has_given_up, ..Recorder::new(spec, None) };
+        *self = Recorder { has_given_up: self.has_given_up, ..Recorder::new(spec, None, self.readable.take()) };
         ObserverFindings { observation, repeated_edit, obstacle: None }
     }
 }

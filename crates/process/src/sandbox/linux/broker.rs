@@ -25,10 +25,11 @@ use seccompy::{
 };
 
 use super::caller::{BrokerState, SyscallCaller, fd_path};
-use super::filter::{ABSENT, DISK_IOCTLS, LOOKUPS, LOOKUPS_AT, PID_CALLS, RENAMEAT, WATCHED};
+use super::filter::{ABSENT, DISK_IOCTLS, LOOKUPS, LOOKUPS_AT, OBSERVED, PID_CALLS, RENAMEAT, WATCHED};
 use super::{
     denials, dir_changes, exec, file_access, harmless, locked, moves, namespaces, paths, sessions, signals, sockets,
 };
+use crate::observer::system::calls;
 
 /// The pseudo-descriptor for the current working directory.
 pub(super) const CWD_FD: u64 = AT_FDCWD as u64;
@@ -81,6 +82,9 @@ pub(super) fn serve(listener: OwnedFd) {
                 respond(listener, call, Err(Errno::PERM));
                 continue;
             };
+            if let Some(recorder) = &state.recorder {
+                calls::record(&mut locked(recorder), call.pid.cast_signed(), call.data.nr.into(), call.data.args);
+            }
             let answer = move || {
                 let caller = SyscallCaller { listener, call, state: &state };
                 let answer = handle_syscall(&caller, number, arguments);
@@ -186,9 +190,14 @@ fn handle_syscall(caller: &SyscallCaller<'_>, number: c_long, arguments: [u64; 5
         _ if harmless::has_fallback(caller, number, arguments) => return Err(Errno::NOSYS),
         _ if ABSENT.contains(&number) => Err(Errno::NOSYS),
         _ if LOOKUPS.contains(&number) || LOOKUPS_AT.contains(&number) => {
-            file_access::on_lookup(caller, arguments[usize::from(LOOKUPS_AT.contains(&number))]);
+            let has_dir = LOOKUPS_AT.contains(&number);
+            if namespaces::is_inside() && (!has_dir || first == AT_FDCWD) {
+                file_access::on_lookup(caller, arguments[usize::from(has_dir)]);
+            }
             Ok(())
         }
+        _ if OBSERVED.contains(&number) => Ok(()),
+        SYS_openat if third & O_PATH != 0 => Ok(()),
         SYS_openat => {
             let flags = OFlags::from_bits_retain(third as u32);
             let opened = file_access::open(caller, arguments[0], arguments[1], flags)?;

@@ -39,6 +39,8 @@ pub(super) struct BrokerState {
     pub(super) sandbox: Arc<SandboxSpec>,
     /// The ids of the mounts that contain only the command's own files, within its private `/tmp` and `/dev/shm`.
     pub(super) own_mounts: Vec<u64>,
+    /// Set if the command is observed.
+    pub(super) recorder: Option<Arc<Mutex<crate::observer::system::recorder::Recorder>>>,
     pub(super) violations: Mutex<ViolationLog>,
     pub(super) missing: Mutex<MissingPaths>,
     pub(super) home_lookups: Mutex<HomeLookups>,

@@ -16,6 +16,7 @@ use seccompiler::{
 use seccompy::{FilterWithListenerFlags, set_filter_with_listener};
 
 use super::{namespaces, paths, signals};
+use crate::observer::system::calls::STATUS_CALLS;
 
 /// The highest system call number of Linux 5.16. Newer calls could do anything, so they return `ENOSYS`, and programs
 /// fall back to older ones.
@@ -94,6 +95,16 @@ pub(super) const LOOKUPS: &[c_long] = &[
 ];
 pub(super) const LOOKUPS_AT: &[c_long] = &[SYS_newfstatat, SYS_statx, SYS_faccessat, SYS_faccessat2];
 
+/// Calls that are intercepted only for the observer.
+pub(super) const OBSERVED: &[c_long] = &[
+    SYS_getdents64,
+    SYS_readlinkat,
+    #[cfg(target_arch = "x86_64")]
+    SYS_getdents,
+    #[cfg(target_arch = "x86_64")]
+    SYS_readlink,
+];
+
 /// The `ioctl` types that can modify a file even if it is open read-only.
 pub(super) const DISK_IOCTLS: [u8; 7] = [b'f', b'v', b'r', b'X', 0x94, 0xbc, 0xf5];
 
@@ -106,8 +117,8 @@ const SIOCSPGRP: c_int = 0x8902;
 pub(super) const RENAMEAT: c_long = if cfg!(target_arch = "x86_64") { 264 } else { 38 };
 
 /// Installs the filter on this thread and its future children. Returns the listener for the broker.
-pub(super) fn install() -> io::Result<OwnedFd> {
-    let program = &program().map_err(io::Error::other)?;
+pub(super) fn install(is_observed: bool) -> io::Result<OwnedFd> {
+    let program = &program(is_observed).map_err(io::Error::other)?;
     rustix::thread::set_no_new_privs(true)?;
     // Since Linux 5.19, non-fatal signals can be kept from interrupting a call that the broker is handling.
     let killable_wait =
@@ -120,7 +131,7 @@ pub(super) fn install() -> io::Result<OwnedFd> {
 /// Builds the BPF program. A `seccompiler` filter has only one action for all its rules, and does not support user
 /// notifications. So the instructions that return errors are prepended by hand, and the filter is built with the action
 /// `Trap`, which is then replaced by a user notification.
-fn program() -> Result<Vec<sock_filter>, BackendError> {
+fn program(is_observed: bool) -> Result<Vec<sock_filter>, BackendError> {
     let step = |code: u32, k: u32, jf: u8| sock_filter { code: code as u16, jt: 0, jf, k };
     let refuse = |test: u32, call: c_long, error: c_int| {
         [step(BPF_JMP | test, call as u32, 1), step(BPF_RET, SECCOMP_RET_ERRNO | error as u32, 0)]
@@ -131,7 +142,8 @@ fn program() -> Result<Vec<sock_filter>, BackendError> {
         program.extend(calls.iter().flat_map(|call| refuse(BPF_JEQ, *call, error)));
     }
     let architecture = std::env::consts::ARCH.try_into()?;
-    let filter = SeccompFilter::new(intercepted()?, SeccompAction::Allow, SeccompAction::Trap, architecture)?;
+    let filter =
+        SeccompFilter::new(intercepted(is_observed)?, SeccompAction::Allow, SeccompAction::Trap, architecture)?;
     program.extend(BpfProgram::try_from(filter)?.into_iter().map(|it| match (u32::from(it.code), it.k) {
         (BPF_RET, SECCOMP_RET_TRAP) => step(BPF_RET, SECCOMP_RET_USER_NOTIF, 0),
         _ => sock_filter { code: it.code, jt: it.jt, jf: it.jf, k: it.k },
@@ -140,7 +152,7 @@ fn program() -> Result<Vec<sock_filter>, BackendError> {
 }
 
 /// The system calls that go to the broker. A call with rules is intercepted only if one of them matches.
-fn intercepted() -> Result<BTreeMap<c_long, Vec<SeccompRule>>, BackendError> {
+fn intercepted(is_observed: bool) -> Result<BTreeMap<c_long, Vec<SeccompRule>>, BackendError> {
     let mut rules = BTreeMap::<c_long, Vec<SeccompRule>>::new();
     let mut intercept = |call: c_long, argument: u8, test: SeccompCmpOp, values: &[c_int]| {
         values.iter().try_for_each(|value| {
@@ -168,8 +180,13 @@ fn intercepted() -> Result<BTreeMap<c_long, Vec<SeccompRule>>, BackendError> {
     for (call, flags) in opens {
         intercept(call, flags, bits(O_PATH), &[0])?;
     }
-    // Lookups are intercepted only with namespaces, because only private mounts hide host files.
-    if namespaces::is_inside() {
+    // Without the observer, lookups are intercepted only with namespaces, because only private mounts hide host files.
+    if is_observed {
+        // glibc's `fstat` is one of these with an empty path.
+        STATUS_CALLS.iter().try_for_each(|(call, flags)| intercept(*call, *flags as u8, bits(AT_EMPTY_PATH), &[0]))?;
+        let always = [LOOKUPS, OBSERVED, &[SYS_faccessat, SYS_faccessat2], &opens.map(|(call, _)| call)].concat();
+        rules.extend(always.into_iter().map(|call| (call, Vec::new())));
+    } else if namespaces::is_inside() {
         LOOKUPS_AT.iter().try_for_each(|call| intercept(*call, 0, Eq, &[AT_FDCWD]))?;
         rules.extend(LOOKUPS.iter().map(|call| (*call, Vec::new())));
     }

@@ -14,19 +14,21 @@ use crate::sandbox::SandboxSpec;
 
 type LaunchFn = Box<dyn FnOnce() + Send>;
 
-/// The channel to the launcher thread. One thread is enough, because a watchdog runs either only guests or no guests.
+/// The channel to the launcher thread. One thread is enough, because a watchdog runs either only guests or no guests,
+/// and either only observed commands or none.
 static LAUNCHER: Mutex<Option<Sender<LaunchFn>>> = Mutex::new(None);
 
 /// Calls `spawn` on a new thread that has all restrictions of the sandbox.
 pub(super) fn launch<T: Send + 'static>(
     sandbox: &SandboxSpec,
+    is_observed: bool,
     spawn: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let rules = paths::rules(sandbox).map_err(io::Error::other)?;
     let mut cached = locked(&LAUNCHER);
     let launcher = match &mut *cached {
         Some(launcher) => launcher,
-        none => none.insert(start(sandbox.is_guest)?),
+        none => none.insert(start(sandbox.is_guest, is_observed)?),
     };
     let (sender, started) = mpsc::channel();
     // If no thread can be spawned, the closure is dropped, which closes the channel.
@@ -45,12 +47,12 @@ pub(super) fn call_broker() {
     }
 }
 
-fn start(is_guest: bool) -> io::Result<Sender<LaunchFn>> {
+fn start(is_guest: bool, is_observed: bool) -> io::Result<Sender<LaunchFn>> {
     let (launcher, launches) = mpsc::channel::<LaunchFn>();
     let (sender, ready) = mpsc::channel();
     thread::Builder::new().name("launcher".into()).spawn(move || {
         // If this fails, the `launches` channel is closed, so no command is launched.
-        let _ = sender.send(restrict(is_guest));
+        let _ = sender.send(restrict(is_guest, is_observed));
         for launch in launches {
             drop(thread::Builder::new().spawn(launch));
         }
@@ -60,7 +62,7 @@ fn start(is_guest: bool) -> io::Result<Sender<LaunchFn>> {
 
 /// Drops all capabilities, starts the broker, and then installs the seccomp filter on this thread. The broker thus runs
 /// unprivileged but unfiltered.
-fn restrict(is_guest: bool) -> io::Result<()> {
+fn restrict(is_guest: bool, is_observed: bool) -> io::Result<()> {
     let none = CapabilitySet::empty();
     set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?;
     let (sender, calls) = mpsc::channel();
@@ -68,7 +70,7 @@ fn restrict(is_guest: bool) -> io::Result<()> {
     if is_guest {
         set_idle_priority()?;
     }
-    sender.send(filter::install()?).map_err(io::Error::other)
+    sender.send(filter::install(is_observed)?).map_err(io::Error::other)
 }
 
 /// Switches this thread to `SCHED_IDLE`, from which Linux also derives the idle I/O class.

@@ -50,6 +50,7 @@ use rustix::process::{
 pub(super) use self::denials::{denied_path, ignore_path, lasting_denied_path};
 pub(super) use self::violation_log::violations;
 use super::{SandboxFindings, SandboxSpec};
+use crate::observer::Observer;
 pub(super) use crate::tree::watchdog_main::try_namespaces;
 
 /// `RLIMIT_NPROC` is set to this multiple of the command's process limit. That contains a fork bomb until the
@@ -65,7 +66,7 @@ pub(super) fn check() -> io::Result<()> {
     if paths::landlock_abi() == 0 || !fs::exists("/proc/self/fd")? {
         return Err(io::Error::other("the sandbox needs /proc, and Linux 5.13 or later with Landlock turned on"));
     }
-    let trial = thread::Builder::new().spawn(|| filter::install().map(drop))?;
+    let trial = thread::Builder::new().spawn(|| filter::install(false).map(drop))?;
     trial.join().unwrap_or_else(|_| Err(io::Error::other("the kernel's system call filter (seccomp) does not work")))
 }
 
@@ -82,6 +83,7 @@ impl ActiveSandbox {
     pub(crate) fn start<T: Send + 'static>(
         sandbox: SandboxSpec,
         pid_seed: u32,
+        observer: Option<&Observer>,
         spawn: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<(T, ActiveSandbox)> {
         if sandbox.has_namespaces != namespaces::is_inside() {
@@ -101,11 +103,13 @@ impl ActiveSandbox {
         if namespaces::is_inside() {
             namespaces::set_next_pid(pid_seed);
         }
-        let state = caller::BrokerState { sandbox: Arc::clone(&sandboxed.sandbox), own_mounts, ..Default::default() };
+        let recorder = observer.map(|observer| Arc::clone(&observer.recorder));
+        let state =
+            caller::BrokerState { sandbox: Arc::clone(&sandboxed.sandbox), own_mounts, recorder, ..Default::default() };
         let state = Arc::new(state);
         sandboxed.state = Arc::downgrade(&state);
         broker::set_command(Some(state));
-        Ok((launcher::launch(&sandboxed.sandbox, spawn)?, sandboxed))
+        Ok((launcher::launch(&sandboxed.sandbox, observer.is_some(), spawn)?, sandboxed))
     }
 
     /// Lowers the scheduling priority of the watchdog's session for a guest. Every poll retries this until it succeeds.
