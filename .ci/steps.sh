@@ -71,6 +71,7 @@ done
 step all bench-lending "a short run of benches/lending" bench_lending
 step all bench-owner "a short run of benches/owner.py" bench_owner
 step all bench-circle "a short run of benches/circle.py" bench_circle
+step all bench-observer "a short run of benches/observer.py" bench_observer
 step all bench-files "a short run of benches/files" bench_files
 step all bench-python "a short run of benches/python, links.py and latency.py" python_package --bench
 step all bench-workflow "a short run of benches/workflow.py" snakemake_plugin --bench
@@ -606,6 +607,12 @@ bench_circle() {
     timeout 180 python3 benches/circle.py --node target/debug/mutirao --smoke
 }
 
+bench_observer() {
+    needs python3
+    build_programs
+    timeout 180 python3 benches/observer.py --node target/debug/mutirao --smoke
+}
+
 bench_files() {
     needs iproute2 python3 rsync
     build_programs
@@ -613,7 +620,7 @@ bench_files() {
 }
 
 fuzz() {
-    # Fuzzing looks for panics. The project has no unsafe code, which a sanitizer would watch.
+    # Fuzzing looks for panics. No fuzzed code is unsafe, which a sanitizer would watch.
     local seconds=${FUZZ_SECONDS:-6} options=(--sanitizer none --codegen-units 16) targets
     # Optimising takes minutes, and pays only for a long run.
     [ "$seconds" -ge 60 ] || options+=(--dev)

@@ -60,6 +60,8 @@ mod member;
 mod mqtt;
 mod node;
 #[cfg(target_os = "linux")]
+mod observer;
+#[cfg(target_os = "linux")]
 mod processes;
 #[cfg(unix)]
 mod project;
