@@ -115,11 +115,26 @@ impl Project {
             dir: escape(&self.dir),
             environment: environment.as_ref().map(escape),
             needs_own_path,
+            is_named_from_home: false,
         }
     }
 
-    /// Whether a text has the absolute path of the root, or of something below it, also after `~` or `$HOME`.
+    /// Whether a text has the absolute path of the root, or of something below it.
     pub fn is_named_in(&self, text: &[u8]) -> bool {
+        self.has_any(text, std::iter::once(self.root.clone()))
+    }
+
+    /// Like [`Project::is_named_in`], for the path after `~` or `$HOME`.
+    pub fn is_named_from_home_in(&self, text: &[u8]) -> bool {
+        let below = || Some(self.root.strip_prefix(env::home_dir()?.canonicalize().ok()?).ok()?.to_owned());
+        self.has_any(
+            text,
+            ["~", "$HOME", "${HOME}"].into_iter().filter_map(|home| Some(Path::new(home).join(below()?))),
+        )
+    }
+
+    /// Whether a text has one of these `paths` of the root.
+    fn has_any(&self, text: &[u8], mut paths: impl Iterator<Item = PathBuf>) -> bool {
         let is_in_name = |byte: Option<&u8>| byte.is_some_and(|it| it.is_ascii_alphanumeric() || b"_-.".contains(it));
         // Quotes and backslashes may stand anywhere in a path with spaces.
         let unquoted = |text: &[u8]| Vec::from_iter(text.iter().copied().filter(|byte| !b"'\"\\".contains(byte)));
@@ -129,17 +144,14 @@ impl Project {
             return false;
         }
         let plain = unquoted(text);
-        let has = |path: &Path| {
+        paths.any(|path| {
             let occurs = |text: &[u8], path: &[u8]| {
                 let is_whole = |at: usize| !is_in_name(text[..at].last()) && !is_in_name(text.get(at + path.len()));
                 memchr::memmem::find_iter(text, path).any(is_whole)
             };
             let path = path.as_os_str().as_encoded_bytes();
             occurs(text, path) || occurs(&plain, &unquoted(path))
-        };
-        let in_home = env::home_dir().and_then(|home| Some(self.root.strip_prefix(home).ok()?.to_owned()));
-        let has_after = |home: &str| in_home.as_ref().is_some_and(|below| has(&Path::new(home).join(below)));
-        has(&self.root) || ["~", "$HOME", "${HOME}"].into_iter().any(has_after)
+        })
     }
 
     /// The patterns of `--exclude` or `--discard` for the root. One with a slash may start at either directory.
@@ -156,8 +168,9 @@ impl Project {
         patterns
     }
 
-    /// The scripts and settings among `inputs` that have the absolute path of the root.
-    pub fn files_naming_root(&self, inputs: &InputFiles) -> Vec<TreePath> {
+    /// The scripts and settings among `inputs` that have the absolute path of the root, and whether any names it from
+    /// the home directory.
+    pub fn files_naming_root(&self, inputs: &InputFiles) -> (Vec<TreePath>, bool) {
         let is_code = |name: &TreePath, node: &TreeNode| {
             let TreeNode::File(file) = node else { return None };
             let path = name.to_path().ok()?;
@@ -168,9 +181,14 @@ impl Project {
             let is_hidden = name.depth() > 1 && name.first().to_bytes().starts_with(b".");
             (has_extension && !is_hidden && file.content.size <= MAX_CODE_BYTES).then_some(path)
         };
-        let names_root = |path: PathBuf| fs::read(self.root.join(path)).is_ok_and(|text| self.is_named_in(&text));
-        let entries = inputs.tree().iter();
-        entries.filter(|(name, node)| is_code(name, node).is_some_and(names_root)).map(|it| it.0.clone()).collect()
+        let mut files = Vec::new();
+        let mut is_named_from_home = false;
+        for (name, node) in inputs.tree().iter() {
+            let Some(Ok(text)) = is_code(name, node).map(|path| fs::read(self.root.join(path))) else { continue };
+            files.extend(self.is_named_in(&text).then(|| name.clone()));
+            is_named_from_home |= self.is_named_from_home_in(&text);
+        }
+        (files, is_named_from_home)
     }
 }
 

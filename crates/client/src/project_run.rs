@@ -37,6 +37,7 @@ pub struct OwnPathCheck {
     project: Project,
     /// The project's scripts and settings that have its absolute path.
     files: HashSet<TreePath>,
+    is_named_from_home: bool,
     /// Asks whether any worker can provide that path, if that is known. It is called at most once.
     ask: Option<Box<dyn FnOnce() -> Option<bool> + Send>>,
     is_offered: Option<bool>,
@@ -46,13 +47,26 @@ pub struct OwnPathCheck {
 impl OwnPathCheck {
     /// `inputs` are the project's files.
     pub fn new(project: &Project, inputs: &InputFiles, ask: impl FnOnce() -> Option<bool> + Send + 'static) -> Self {
-        let files = project.files_naming_root(inputs).into_iter().collect();
-        OwnPathCheck { project: project.clone(), files, ask: Some(Box::new(ask)), is_offered: None, is_plain: false }
+        let (files, is_named_from_home) = project.files_naming_root(inputs);
+        let files = files.into_iter().collect();
+        OwnPathCheck {
+            project: project.clone(),
+            files,
+            is_named_from_home,
+            ask: Some(Box::new(ask)),
+            is_offered: None,
+            is_plain: false,
+        }
     }
 
     /// Gives up the own path for all jobs, as `--plain` does.
     pub fn make_plain(&mut self) {
         self.is_plain = true;
+    }
+
+    /// Whether these arguments and variables of a job, or the project's scripts, name it after `~` or `$HOME`.
+    pub fn is_named_from_home<'a>(&self, mut texts: impl Iterator<Item = &'a str>) -> bool {
+        self.is_named_from_home || texts.any(|text| self.project.is_named_from_home_in(text.as_bytes()))
     }
 
     fn is_unavailable(&mut self) -> bool {

@@ -6,7 +6,7 @@ use std::io;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use mutirao_conventions::time_limits::max_stop_time;
@@ -18,6 +18,7 @@ use mutirao_wire::terminal::InheritedVariables;
 
 use super::STOP_GRACE;
 use super::checkpoint::Checkpoint;
+use super::shell::JobPlaces;
 
 /// The locations of a job's input and output files. All paths are absolute.
 #[derive(Clone, Debug)]
@@ -48,19 +49,11 @@ pub struct JobProject {
     pub(super) environment: Option<PathBuf>,
     /// Whether the directory `after` has the outputs of other jobs.
     pub(super) has_dependencies: bool,
-    /// Why the command cannot see the project at its own path, once that has been tried.
-    pub(super) view_error: OnceLock<String>,
-    pub(super) lost: Mutex<Vec<String>>,
 }
 
 impl JobProject {
     pub fn new(dir: PathBuf, environment: Option<PathBuf>, has_dependencies: bool) -> JobProject {
-        JobProject { dir, environment, has_dependencies, view_error: OnceLock::new(), lost: Mutex::default() }
-    }
-
-    /// What the command has written outside the project, and is gone.
-    pub fn lost(&self) -> Vec<String> {
-        self.lost.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        JobProject { dir, environment, has_dependencies }
     }
 }
 
@@ -84,6 +77,15 @@ pub struct Workspace {
     /// The job's datasets, which are in [`JobFiles::dir`] only while the command runs.
     pub datasets: OnceLock<Vec<Arc<dyn LocalDataset>>>,
     pub project: OnceLock<JobProject>,
+    /// The directory with each user's caches for private homes. `None` for a guest.
+    pub caches: Option<PathBuf>,
+    /// The names that the worker uses in `root`.
+    pub own_entries: Vec<&'static str>,
+    /// Why the command gets no view, once that is known.
+    pub(super) view_error: OnceLock<String>,
+    pub(super) lost: Mutex<Vec<String>>,
+    /// The places of the running command.
+    pub(super) places: Mutex<Weak<JobPlaces>>,
     has_spilled: AtomicBool,
     pub(super) observation: Mutex<Option<mutirao_wire::observation::Observation>>,
     /// Whether the sandbox has denied a guest something of which its master did not know when it stopped the job.
@@ -124,6 +126,11 @@ impl Workspace {
             files: OnceLock::new(),
             datasets: OnceLock::new(),
             project: OnceLock::new(),
+            caches: None,
+            own_entries: Vec::new(),
+            view_error: OnceLock::new(),
+            lost: Mutex::default(),
+            places: Mutex::default(),
             has_spilled: AtomicBool::new(false),
             observation: Mutex::default(),
             has_unreported_denial: AtomicBool::new(false),
@@ -153,6 +160,11 @@ impl Workspace {
 
     pub fn dir(&self) -> PathBuf {
         self.root.join("files")
+    }
+
+    /// What the command has written outside its directory, and the client does not save.
+    pub fn lost(&self) -> Vec<String> {
+        self.lost.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// The conda environment of the command, if it has one.

@@ -219,6 +219,8 @@ pub struct TransferState {
     scratch: PathBuf,
     /// The directory of the setups, if it is temporary too but could not be in `scratch`.
     outside_scratch: Option<PathBuf>,
+    /// Has each user's caches for the private homes of jobs.
+    home_caches: PathBuf,
     /// A random id that distinguishes this process from earlier ones.
     process_nonce: String,
     active_requests: usize,
@@ -343,6 +345,7 @@ impl TransferState {
         TransferState {
             shared,
             dir: settings.dir,
+            home_caches: plain.join(".home-caches"),
             scratch,
             outside_scratch,
             process_nonce: nonce(),

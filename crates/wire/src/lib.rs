@@ -85,8 +85,8 @@ pub use jobs::stats::*;
 pub use jobs::target::*;
 pub use jobs::{
     accounting, batch, batch_control, batch_names, checkpoint, command, conda, files, gpus, needs, option_table,
-    output_cursor, project, schedule, series, setup, software, status_words, terminal, time_left, timeline, traffic,
-    usage,
+    output_cursor, places, project, schedule, series, setup, software, status_words, terminal, time_left, timeline,
+    traffic, usage,
 };
 pub use json::Json;
 pub use message::*;

@@ -113,7 +113,6 @@ impl EachFileArgs {
             exclusions,
             checkpoints: job.table.checkpoints.iter().map(|path| inputs.path(path.as_bytes())).collect(),
             targets: HashMap::new(),
-            has_warned: false,
         };
         Ok((paths, run))
     }
@@ -166,7 +165,6 @@ pub(super) struct BatchPaths {
     exclusions: Exclusions,
     /// Maps the hash of each output path seen so far to its input number, to detect two jobs writing the same file.
     targets: HashMap<u128, u64>,
-    has_warned: bool,
 }
 
 impl BatchPaths {
@@ -278,22 +276,12 @@ impl BatchPaths {
         Ok(Some(InputFiles::find_for_batch(&paths, &datasets, InputNaming::AsTyped, &self.exclusions)?))
     }
 
-    /// Warns once if a command refers to a file by a path that differs from its name in the job's directory.
-    fn warn_if_elsewhere(&mut self, path: &Path, line: &str) {
-        if !self.has_warned && TreePath::from_path(path).is_none() && line.contains(&*path.to_string_lossy()) {
-            self.has_warned = true;
-            eprintln!(
-                "warning: in the job's directory, {} is named {:?}; write {{/}} and {{/.}} in the command, or \
-                 give paths below the current directory",
-                path.display(),
-                name_in_job(path)
-            );
-        }
-    }
-
     /// Fails if another job has one of these `outputs` of an input's job. Call it once per input.
     pub(super) fn claim_outputs(&mut self, input: &EachInput, outputs: &[PathBuf]) -> Result<(), String> {
-        for path in outputs {
+        // Jobs may share a directory outside the current one, which no merge covers.
+        let is_shared =
+            |path: &Path| TreePath::from_path(path).is_none() && (path.is_dir() || self.merges && !path.exists());
+        for path in outputs.iter().filter(|path| !is_shared(path)) {
             let parts = PathBuf::from_iter(path.components().filter(|part| *part != Component::CurDir));
             let hash = Object::of(parts.as_os_str().as_encoded_bytes()).hash;
             let key = u128::from_le_bytes(*hash.first_chunk().expect("a hash has 32 bytes"));
@@ -301,9 +289,6 @@ impl BatchPaths {
                 let advice = "expected a placeholder that differs for each job, such as {#}, or `--output .`";
                 return Err(format!("--output {} is also the output path of input {other}; {advice}", path.display()));
             }
-        }
-        for path in self.inputs_of(input).iter().chain(outputs) {
-            self.warn_if_elsewhere(path, &input.line);
         }
         Ok(())
     }

@@ -96,9 +96,15 @@ pub(crate) fn locate(project: Option<&Project>, typed: &Path) -> PathBuf {
     }
 }
 
-/// Like [`locate`], but an absolute path stays as it is, because such a dataset is read in place.
+/// Like [`locate`], but a path stays absolute or relative, because only an absolute dataset is read in place.
 pub(crate) fn locate_dataset(project: Option<&Project>, typed: &Path) -> PathBuf {
-    if typed.is_absolute() { typed.to_owned() } else { locate(project, typed) }
+    match (project, locate(project, typed)) {
+        _ if typed.is_absolute() => typed.to_owned(),
+        (Some(project), outside) if outside.is_absolute() => {
+            outside.strip_prefix(&project.root).map_or_else(|_| outside.clone(), Path::to_owned)
+        }
+        (_, located) => located,
+    }
 }
 
 /// Describes the project to each job of a run.
@@ -115,7 +121,12 @@ impl ProjectJobs {
         env: &[(String, String)],
     ) -> Result<ProjectSpec, NoOwnPath> {
         let texts = Vec::from_iter(command.texts().chain(env.iter().map(|(_, value)| value.as_str())));
-        Ok(ProjectSpec { needs_own_path: self.own_path.is_needed(texts.into_iter())?, ..self.spec.clone() })
+        let is_named_from_home = self.own_path.is_named_from_home(texts.iter().copied());
+        Ok(ProjectSpec {
+            needs_own_path: self.own_path.is_needed(texts.into_iter())?,
+            is_named_from_home,
+            ..self.spec.clone()
+        })
     }
 }
 

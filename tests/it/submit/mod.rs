@@ -22,6 +22,8 @@ mod own_files;
 #[cfg(target_os = "linux")]
 mod pipeline;
 #[cfg(target_os = "linux")]
+mod places;
+#[cfg(target_os = "linux")]
 mod project_layout;
 #[cfg(unix)]
 mod running;

@@ -81,7 +81,7 @@ fn each_job_gets_only_its_own_files_and_its_outputs_arrive_in_place() {
     );
     fixture.assert_stderr("node each --after b --take {} cat ::: typo", 1, "matches no file");
     fixture.assert_stderr("node each --batch d --input {} gzip ::: in/a.txt", 0, "--output-dir DIR");
-    fixture.assert_stderr("node each --input {} true ::: $PWD/in/a.txt", 0, "write {/}");
+    assert_eq!(fixture.ok("node each --input {} 'cat {} {/}' ::: $PWD/in/a.txt"), "1\n1\n");
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! An *update* is a run that replaces the batch's jobs, but keeps the unchanged ones.
 
 use std::collections::HashSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -27,6 +28,7 @@ use crate::files::amend::CheckpointInheritance;
 use crate::files::compiled::{WorkerPlatforms, restrict};
 use crate::files::hold::FileSetHold;
 use crate::files::inputs::InputFiles;
+use crate::files::places::PlaceFinder;
 use crate::files::private::PrivacyGuard;
 use crate::files::upload::SharedInputs;
 
@@ -38,6 +40,8 @@ pub struct JobDraft {
     pub input: Option<String>,
     /// The job's own inputs, in addition to the shared ones.
     pub files: Option<InputFiles>,
+    /// The paths of `--output`.
+    pub outputs: Vec<PathBuf>,
     /// The digest of the job's own inputs.
     pub content: String,
     /// Keeps the job's file set on the master, if it was inherited with a checkpoint.
@@ -50,7 +54,16 @@ pub struct JobDraft {
 impl JobDraft {
     /// A job without inputs of its own.
     pub fn new(submit: Submit, options: JobOptions) -> JobDraft {
-        JobDraft { submit, options, input: None, files: None, content: String::new(), inheritance: None, done_by: None }
+        JobDraft {
+            submit,
+            options,
+            input: None,
+            files: None,
+            outputs: Vec::new(),
+            content: String::new(),
+            inheritance: None,
+            done_by: None,
+        }
     }
 
     /// The job's parameters parsed as a command. For a service other than `shell`, it is empty unless the parameters
@@ -115,6 +128,7 @@ pub struct BatchRun {
     platforms: Option<WorkerPlatforms>,
     has_noted_platform: bool,
     privacy: PrivacyGuard,
+    places: PlaceFinder,
     pub(super) inheritance: Option<Arc<CheckpointInheritance>>,
     pub(super) variables: RunVariables,
     /// Whether the jobs get an `IDENTITY` digest for later updates, which is so if the plan has a batch, or for
@@ -234,6 +248,7 @@ impl BatchRun {
             variables: RunVariables::default(),
             platforms: None,
             has_noted_platform: false,
+            places: PlaceFinder::default(),
             privacy: PrivacyGuard::default(),
             inheritance: None,
             stores_identities,
@@ -349,7 +364,7 @@ impl BatchRun {
         let variables = selection.map(|selection| self.add_variables(draft, selection)).transpose()?.flatten();
         let has_inputs = self.sharing.is_some() || draft.files.is_some() || draft.options.after.is_some();
         let observes = self.plan.is_update() || spec.dir.is_none() && has_inputs;
-        self.add_terminal(&mut draft.submit, &spec, variables, observes)?;
+        self.add_terminal(draft, &spec, variables, observes)?;
         self.add_platform(draft, &spec);
         self.inherit_checkpoint(draft)
     }
@@ -389,7 +404,7 @@ impl BatchRun {
     /// Adds a snapshot of the user's terminal to a command. `variables` refers to those that it inherits.
     fn add_terminal(
         &mut self,
-        submit: &mut Submit,
+        JobDraft { submit, files, outputs, .. }: &mut JobDraft,
         spec: &CommandSpec,
         variables: Option<String>,
         observes: bool,
@@ -398,7 +413,9 @@ impl BatchRun {
             return Ok(());
         };
         let has_variables = variables.is_some();
+        let shared = self.sharing.as_ref().map(|(sharing, _)| &sharing.shared).or(self.plan.shared.as_ref());
         let terminal = TerminalSnapshot {
+            places: self.places.describe(spec, shared.into_iter().chain(files.as_ref()), outputs),
             variables,
             observes,
             withholds_input: self.plan.settings.withholds_input,
@@ -414,6 +431,7 @@ impl BatchRun {
             only_named_paths: terminal.only_named_paths,
             umask: terminal.umask,
             observes,
+            places: spec.project.as_ref().and(terminal.places.clone()),
             directory: terminal.directory,
             pwd: terminal.pwd.clone(),
             refuses_copy: terminal.refuses_copy,
@@ -425,7 +443,7 @@ impl BatchRun {
         };
         if let Some(params) = add(terminal).filter(has_space_for_files).or_else(|| add(essential)) {
             submit.params = params;
-        } else if has_variables {
+        } else if has_variables || spec.project.is_some() {
             let advice =
                 "the command leaves no room for its environment variables; shorten it, or add --inherit-env=false";
             return Err(Error::Files(std::io::Error::other(advice)));

@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mutirao_files::attached::{OutputsSummary, internal_outputs, requested_output};
+use mutirao_files::attached::{OutputsSummary, internal_outputs};
 use mutirao_files::local::with_path;
 use mutirao_files::project::PARENT;
 use mutirao_files::{MAX_ENTRIES, TreeNode, TreePath};
@@ -16,11 +16,11 @@ use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, RESULT_FILE, RESU
 use mutirao_wire::{Address, JobId, Json, Stream};
 use serde::{Deserialize, Serialize};
 
-use super::naming::name_in_job;
 use super::results::{CollectedJob, CollectedStatus};
 use crate::command_result::{self, exit_code};
 use crate::connection::Connection;
 use crate::files::outputs::{JobOutputs, LinkPool};
+use crate::files::places::{check_shared_directory, named_output};
 use crate::files::receipts::ReceiptSender;
 use crate::files::replace;
 use crate::files::saved::SavedOutputs;
@@ -83,7 +83,7 @@ pub fn write(
 pub(crate) fn save_named(outputs: &JobOutputs, paths: &[PathBuf], saved: &SavedOutputs) -> io::Result<()> {
     let save = |path: &PathBuf| {
         let tree = outputs.tree()?;
-        let name = requested_output(tree, &outputs.result, &name_in_job(path), paths.len() == 1);
+        let name = named_output(outputs, tree, path, paths.len() == 1);
         match name.as_ref().and_then(|name| Some((name, tree.get(name)?))) {
             Some((name, _)) if outputs.save_over_link(name, path, saved)? => Ok(()),
             Some((name, TreeNode::File(file))) => {
@@ -189,6 +189,7 @@ pub(crate) fn save_directory(
     path: &Path,
     saved: &SavedOutputs,
 ) -> io::Result<()> {
+    check_shared_directory(outputs, name, path, saved)?;
     outputs.prepare_parents(name, path, saved)?;
     outputs.save_below(name, path, saved)?;
     match left_behind_names(outputs) {

@@ -18,6 +18,7 @@ use mutirao_wire::text::TextDecoder;
 
 use super::compiled::CompiledInput;
 use super::incidental::StandIn;
+use super::places::{name_outside, place_of};
 use super::{bundle, format_paths, is_dash, note};
 use crate::user_files::{canonical, links};
 
@@ -87,21 +88,37 @@ impl InputFiles {
             ..InputScan::default()
         };
         let mut named = HashMap::new();
+        // A path outside a project must not mix with the project's own entry of that name, or with another such path.
+        let is_taken = |name: &TreePath, path: &Path, named: &HashMap<TreePath, PathBuf>| {
+            let is_in_project = |root: &PathBuf| name.to_path().is_ok_and(|name| root.join(name).exists());
+            let has_namesake = || named.get(name).is_some_and(|other| other != path);
+            exclusions
+                .project
+                .as_ref()
+                .is_some_and(|root| place_of(path).is_some() && (is_in_project(root) || has_namesake()))
+        };
         for typed in datasets.iter().filter(|path| path.is_relative()) {
             let name = name_of(typed, &base.join(typed), InputNaming::AsTyped)?;
+            if is_taken(&name, typed, &named) {
+                let advice = "the project has an entry of the same name; send it with --input";
+                return Err(with_path(typed)(io::Error::other(advice)));
+            }
             scan.add(name.clone(), base, typed, exclusions)?;
             named.insert(name.clone(), base.join(typed));
             scan.added_separately.push(name);
         }
         for typed in paths {
             let path = &base.join(typed);
+            let mut name = name_of(typed, path, naming)?;
+            if is_taken(&name, path, &named) {
+                name = name_outside(path).unwrap_or(name);
+            }
             match is_dash(path) {
                 true => scan
-                    .add_stream(name(STDIN_FILE), exclusions.limited(io::stdin().lock()), None)
+                    .add_stream(name.clone(), exclusions.limited(io::stdin().lock()), None)
                     .map_err(with_path(path))?,
-                false => scan.add(name_of(typed, path, naming)?, base, typed, exclusions)?,
+                false => scan.add(name.clone(), base, typed, exclusions)?,
             }
-            let name = name_of(typed, path, naming)?;
             // A database's logs have its latest commits.
             for (log, suffix) in sqlite::logs_of(&canonical(path)) {
                 scan.add(sqlite::member_name(&name, suffix), Path::new(""), &log, exclusions)?;

@@ -6,6 +6,7 @@
 //!   receipts  tells a master whose files are all saved
 //!   saved     decides what an output replaces;  journal: records saved outputs;  incidental: unintended inputs
 //!   naming    the paths that a command names
+//!   places    the named paths outside a job's directory;  settings: the user's settings files
 //!   pending   the outputs that earlier commands have left unsaved
 //!   merge     applies the jobs' changes to the current directory;  guests: those of them that get a warning
 //!   edits     tracks in-place edits, so that repeating a command does not apply them twice
@@ -38,11 +39,13 @@ mod modes;
 pub(crate) mod naming;
 pub mod outputs;
 pub mod pending;
+pub(crate) mod places;
 pub mod private;
 pub mod provenance;
 pub(crate) mod receipts;
 pub mod reproduce;
 pub(crate) mod saved;
+pub(crate) mod settings;
 mod sinks;
 pub(crate) mod texts;
 pub mod upload;

@@ -91,6 +91,8 @@ struct SavedOutputsState {
     /// The paths that the commands of all jobs name.
     common_names: Arc<CommandNames>,
     set_aside: Vec<String>,
+    /// What this invocation's jobs have written to each file of a directory that they share.
+    claims: BTreeMap<PathBuf, Object>,
     /// The output files that this invocation overwrote with an older result.
     reverted: BTreeSet<PathBuf>,
     guests: GuestChanges,
@@ -243,6 +245,12 @@ impl SavedOutputs {
     /// Whether any invocation has saved an output at this canonical path.
     pub(super) fn has_saved(&self, path: &Path) -> bool {
         self.entry(path).is_some()
+    }
+
+    /// Records that a job has written this content to a shared directory. Returns false if another has written other
+    /// content there.
+    pub(super) fn claim(&self, path: &Path, content: Object) -> bool {
+        *self.state().claims.entry(path.to_owned()).or_insert(content) == content
     }
 
     /// Whether any invocation has created this directory.

@@ -153,6 +153,7 @@ impl JobToRun<'_> {
         let JobToRun { transaction, job, own, incidental } = self;
         let Transaction { run, saved, .. } = transaction;
         draft.files = own;
+        draft.outputs.clone_from(&job.outputs);
         let key_suffix = identify(draft, job, run.is_update);
 
         let is_rewritten = |path: &&PathBuf| job.in_place.contains(path) && path.is_file();

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use mutirao_files::attached::{internal_outputs, requested_output};
+use mutirao_files::attached::internal_outputs;
 use mutirao_files::local::with_path;
 use mutirao_files::{TreeNode, TreePath};
 use mutirao_wire::files::RESULT_FILE;
@@ -16,6 +16,7 @@ use crate::command_result::stream_tail;
 use crate::engine::naming::name_in_job;
 use crate::engine::saving::{copy_result, left_behind_message, save_directory};
 use crate::files::outputs::JobOutputs;
+use crate::files::places::named_output;
 use crate::files::saved::{OutputKind, SavedOutputs};
 use crate::files::{is_dash, note, replace, warn};
 
@@ -62,7 +63,7 @@ impl NamedOutputs<'_> {
         let mut found = Vec::new();
         let mut missing = Vec::new();
         for path in self.files {
-            let name = requested_output(tree, &outputs.result, &name_in_job(path), self.files.len() == 1);
+            let name = named_output(outputs, tree, path, self.files.len() == 1);
             match name.as_ref().and_then(|name| Some((name, tree.get(name)?))) {
                 Some((name, _)) if outputs.save_over_link(name, path, saved)? => {}
                 Some((name, TreeNode::File(file))) => {

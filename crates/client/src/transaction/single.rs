@@ -84,6 +84,7 @@ impl Transaction {
         }
         // The inputs have been read, so they do not include these directories.
         job.outputs.create_directories(&self.saved).map_err(Error::Files)?;
+        draft.outputs = files.to_vec();
         let master = plan.prepare_one(draft, job.has_own_key)?;
         for path in files.iter().map(PathBuf::as_path).chain(dir) {
             self.saved.expect_output(path, job.inputs.iter().any(|input| name_in_job(input) == name_in_job(path)));

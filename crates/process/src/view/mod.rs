@@ -1,6 +1,6 @@
-//! Shows a directory to a process tree at another path, through a mount namespace. Linux only.
+//! Shows files and directories to a process tree at other paths, through a mount namespace. Linux only.
 //!
-//! A [`View`] is planned by the tree's owner, and mounted by its watchdog. The user id does not change. If the path does
+//! A [`View`] is planned by the tree's owner, and mounted by its watchdog. The user id does not change. If a path does
 //! not exist, a *stand-in* takes the place of the deepest directory above it that does. The stand-in has the missing
 //! directories, and a mount for each entry of the real one.
 //!
@@ -11,13 +11,14 @@
 pub(crate) mod mounts;
 mod stand_in;
 
+use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 use std::sync::LazyLock;
 use std::{env, fmt, io};
 
 use serde::{Deserialize, Serialize};
 
-use self::stand_in::StandIn;
+use self::stand_in::{EntryKind, StandIn};
 
 /// The environment variable with which a machine's owner turns views off.
 pub const OFF_VARIABLE: &str = "MUTIRAO_NO_OWN_PATH";
@@ -44,65 +45,115 @@ impl fmt::Display for ViewError {
 
 impl std::error::Error for ViewError {}
 
-/// What a watchdog mounts. All paths are UTF-8.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// What a watchdog mounts, in the order of the fields. All paths are UTF-8, and those in the view have no symlinks.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct ViewSpec {
-    /// Where the tree sees `source`, without symlinks.
-    path: PathBuf,
+    /// The innermost comes first.
+    stand_ins: Vec<StandInSpec>,
+    /// The source that is shown at each path.
+    places: BTreeMap<PathBuf, PathBuf>,
+    /// Where the tree sees `source`, which is its main directory.
+    path: Option<PathBuf>,
     source: PathBuf,
     /// The entries of the real `path` that stay visible, relative to it. `source` must have a mount point for each.
     kept: Vec<PathBuf>,
-    /// A stand-in, and the directory that it replaces.
-    stand_in: Option<(PathBuf, PathBuf)>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct StandInSpec {
+    dir: PathBuf,
+    /// The directory that it replaces.
+    real: PathBuf,
+    /// The entries that are not those of the real directory.
+    own: Vec<PathBuf>,
+}
+
+/// What a view has at a path, apart from its main directory.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Shown {
+    Directory(PathBuf),
+    File(PathBuf),
+    /// Nothing, in a directory that exists. What the tree creates there stays in a stand-in.
+    Vacant,
 }
 
 /// The plan of a view. Drop it when its tree has ended.
+#[derive(Default)]
 pub struct View {
     spec: ViewSpec,
-    stand_in: Option<StandIn>,
+    stand_ins: Vec<StandIn>,
 }
 
 impl View {
-    /// Plans to show `source` at `path`, apart from the entries `kept`. A stand-in is created in `scratch`.
-    ///
-    /// # Errors
-    /// If `path` is not a plain absolute path, or the view would hide `scratch` or something that every command needs.
+    /// Plans to show `source` at `path`, apart from the entries `kept`. Fails like [`View::of_places`].
     pub fn new(path: &Path, source: &Path, kept: &[PathBuf], scratch: &Path) -> io::Result<View> {
-        if !path.is_absolute() || path.components().any(|part| part == Component::ParentDir) {
-            return Err(io::Error::other("it is not an absolute path on this system"));
-        }
-        let existing = path.ancestors().find(|dir| dir.is_dir()).ok_or(io::ErrorKind::NotFound)?;
-        let missing = path.strip_prefix(existing).map_err(io::Error::other)?;
-        let above = existing.canonicalize()?;
-        let path = PathBuf::from_iter(above.iter().chain(missing));
-        let mut stand_in = None;
-        if missing.as_os_str().is_empty() {
-            let own = [scratch.to_owned(), env::temp_dir()].into_iter().chain(env::home_dir());
-            let mut needed = own.chain(SYSTEM_DIRS.map(PathBuf::from)).filter_map(|dir| dir.canonicalize().ok());
-            if let Some(hidden) = needed.find(|dir| dir.starts_with(&path)) {
-                return Err(io::Error::other(format!("that would hide {}, which the worker needs", hidden.display())));
-            }
-        } else {
-            stand_in = Some(StandIn::new(&above, missing, scratch)?);
-        }
-        let spec = ViewSpec {
-            path,
-            source: PathBuf::new(),
-            kept: Vec::new(),
-            stand_in: stand_in.as_ref().map(|stand_in| (stand_in.dir().to_owned(), above)),
-        };
-        let mut view = View { spec, stand_in };
+        let mut view = View::of_places(&BTreeMap::new(), Some(path), scratch)?;
         view.set_source(source, kept)?;
         Ok(view)
     }
 
-    /// Changes what is shown. A running tree sees that after `ProcessTree::update_view`.
+    /// Plans to show `places`, and a `main` directory, which then needs [`View::set_source`]. A directory must have the
+    /// mount points of what is shown below it. Stand-ins are created in `scratch`.
+    ///
+    /// # Errors
+    /// If a path is not a plain absolute one, or the view would hide `scratch` or something that every command needs.
+    pub fn of_places(places: &BTreeMap<PathBuf, Shown>, main: Option<&Path>, scratch: &Path) -> io::Result<View> {
+        let mut all = BTreeMap::from_iter(places.iter().map(|(path, shown)| (&**path, shown.clone())));
+        all.extend(main.map(|path| (path, Shown::Directory(PathBuf::new()))));
+        let mut view = View::default();
+        let mut missing = BTreeMap::<PathBuf, Vec<_>>::new();
+        let mut outer: Option<(&Path, PathBuf)> = None;
+        for (typed, shown) in all {
+            if !typed.is_absolute() || typed.components().any(|part| part == Component::ParentDir) {
+                return Err(io::Error::other("it is not an absolute path on this system"));
+            }
+            let nested = outer.as_ref().and_then(|(above, path)| Some(path.join(typed.strip_prefix(above).ok()?)));
+            let path = if let Some(path) = nested {
+                path
+            } else {
+                let (above, rest) = split_at_missing(typed, &shown)?;
+                let path = PathBuf::from_iter(above.iter().chain(rest));
+                let kind = match shown {
+                    Shown::Directory(_) => Some(EntryKind::Directory),
+                    Shown::File(_) => Some(EntryKind::File),
+                    Shown::Vacant => None,
+                };
+                if rest.as_os_str().is_empty() || kind.is_none() {
+                    check_hides_nothing(&path, scratch)?;
+                }
+                if !rest.as_os_str().is_empty() {
+                    missing.entry(above).or_default().push((rest.to_owned(), kind));
+                }
+                outer = Some((typed, path.clone()));
+                path
+            };
+            match shown {
+                _ if Some(typed) == main => view.spec.path = Some(path),
+                Shown::Directory(source) | Shown::File(source) => _ = view.spec.places.insert(path, source),
+                Shown::Vacant => {}
+            }
+        }
+        for (real, missing) in missing.into_iter().rev() {
+            let own = missing.iter().filter_map(|(path, _)| path.iter().next().map(PathBuf::from)).collect();
+            let stand_in = StandIn::new(&real, missing, scratch)?;
+            view.spec.stand_ins.push(StandInSpec { dir: stand_in.dir().to_owned(), real, own });
+            view.stand_ins.push(stand_in);
+        }
+        view.check_text().map(|()| view)
+    }
+
+    /// Changes the main directory. A running tree sees that after `ProcessTree::update_view`.
     pub fn set_source(&mut self, source: &Path, kept: &[PathBuf]) -> io::Result<()> {
         source.clone_into(&mut self.spec.source);
         kept.clone_into(&mut self.spec.kept);
-        let ViewSpec { path, source, kept, stand_in } = &self.spec;
-        let mut all = [path, source].into_iter().chain(kept).chain(stand_in.iter().map(|(dir, _)| dir));
-        match all.find(|path| path.to_str().is_none()) {
+        self.check_text()
+    }
+
+    fn check_text(&self) -> io::Result<()> {
+        let ViewSpec { stand_ins, places, path, source, kept } = &self.spec;
+        let of_stand_ins = stand_ins.iter().flat_map(|it| [&it.dir, &it.real].into_iter().chain(&it.own));
+        let mut all = path.iter().chain([source]).chain(kept).chain(places.keys()).chain(places.values());
+        match all.by_ref().chain(of_stand_ins).find(|path| path.to_str().is_none()) {
             Some(path) => Err(io::Error::other(format!("{} is not valid UTF-8", path.display()))),
             None => Ok(()),
         }
@@ -116,16 +167,49 @@ impl View {
         &self.spec.source
     }
 
-    /// The entries that the tree has created in a stand-in, which vanish with the view. Each comes with the number of
-    /// `..` that lead from the shown directory to its own.
-    pub fn new_entries(&self) -> Vec<(usize, PathBuf)> {
-        self.stand_in.as_ref().map(StandIn::new_entries).unwrap_or_default()
+    /// Where the tree's owner finds what the tree has at a [vacant](Shown::Vacant) path.
+    pub fn backing_of(&self, vacant: &Path) -> Option<PathBuf> {
+        let (above, rest) = split_at_missing(vacant, &Shown::Vacant).ok()?;
+        self.spec.stand_ins.iter().find(|it| it.real == above).map(|it| it.dir.join(rest))
+    }
+
+    /// The entries that the tree has created in stand-ins, which vanish with the view: the path at which it sees each,
+    /// and that at which its owner does. Hidden and temporary files are left out, except beside the main directory.
+    pub fn new_entries(&self) -> Vec<(PathBuf, PathBuf)> {
+        let beside = self.spec.path.as_deref().and_then(Path::parent);
+        self.stand_ins.iter().flat_map(|stand_in| stand_in.new_entries(beside)).collect()
+    }
+
+    /// Whether a path in the view is that of an entry in the main directory's parent.
+    pub fn is_beside(&self, path: &Path) -> bool {
+        self.spec.path.as_ref().is_some_and(|main| main.parent() == path.parent())
     }
 }
 
 impl Drop for View {
     fn drop(&mut self) {
-        self.stand_in.take().into_iter().for_each(StandIn::recycle);
+        self.stand_ins.drain(..).for_each(StandIn::recycle);
+    }
+}
+
+/// Splits a path into the canonical part that exists, and the rest. That is empty if it can be a mount point as it is.
+fn split_at_missing<'p>(path: &'p Path, shown: &Shown) -> io::Result<(PathBuf, &'p Path)> {
+    let fits = match shown {
+        Shown::Directory(_) => path.is_dir(),
+        Shown::File(_) => path.is_file(),
+        Shown::Vacant => false,
+    };
+    let existing = if fits { Some(path) } else { path.ancestors().skip(1).find(|dir| dir.is_dir()) };
+    let existing = existing.ok_or(io::ErrorKind::NotFound)?;
+    Ok((existing.canonicalize()?, path.strip_prefix(existing).map_err(io::Error::other)?))
+}
+
+fn check_hides_nothing(path: &Path, scratch: &Path) -> io::Result<()> {
+    let own = [scratch.to_owned(), env::temp_dir()].into_iter().chain(env::home_dir());
+    let mut needed = own.chain(SYSTEM_DIRS.map(PathBuf::from)).filter_map(|dir| dir.canonicalize().ok());
+    match needed.find(|dir| dir.starts_with(path)) {
+        Some(hidden) => Err(io::Error::other(format!("that would hide {}, which the worker needs", hidden.display()))),
+        None => Ok(()),
     }
 }
 
@@ -207,12 +291,12 @@ mod tests {
         fs::write(top.path().join("sibling"), "").unwrap();
         let view = View::new(&top.path().join("work/my study"), top.path(), &[], top.path()).unwrap();
         assert_eq!(view.new_entries(), []);
-        let (dir, _) = view.spec.stand_in.clone().unwrap();
+        let StandInSpec { dir, real, .. } = view.spec.stand_ins[0].clone();
         assert!(dir.join("sibling").is_file());
         for name in [".cache", "far", "work/near"] {
             fs::write(dir.join(name), "").unwrap();
         }
-        assert_eq!(view.new_entries(), [(1, dir.join("work/near")), (2, dir.join("far"))]);
+        assert_eq!(view.new_entries(), ["far", "work/near"].map(|name| (real.join(name), dir.join(name))));
 
         drop(view);
         fs::remove_file(top.path().join("sibling")).unwrap();
@@ -220,5 +304,24 @@ mod tests {
         let next = View::new(&top.path().join("work/my study"), top.path(), &[], top.path()).unwrap();
         assert_eq!(next.new_entries(), []);
         assert!(dir.join("sibling").is_dir() && !dir.join(".cache").exists());
+    }
+
+    #[test]
+    fn places_share_the_stand_in_of_their_directory_and_nested_ones_need_none() {
+        let top = tempfile::tempdir().unwrap();
+        let top = &top.path().canonicalize().unwrap();
+        fs::write(top.join("old.txt"), "old").unwrap();
+        let places = [
+            ("home", Shown::Directory("/a".into())),
+            ("home/tool", Shown::File("/b".into())),
+            ("data/x", Shown::File("/c".into())),
+            ("old.txt", Shown::Vacant),
+        ];
+        let places = BTreeMap::from(places.map(|(name, shown)| (top.join(name), shown)));
+        let view = View::of_places(&places, Some(&top.join("home/study")), top).unwrap();
+        let [StandInSpec { dir, .. }] = &view.spec.stand_ins[..] else { panic!("{:?}", view.spec) };
+        assert!(dir.join("data/x").is_file() && dir.join("home").is_dir() && !dir.join("home/study").exists());
+        assert_eq!((view.backing_of(&top.join("old.txt")), view.new_entries()), (Some(dir.join("old.txt")), vec![]));
+        assert!(!dir.join("old.txt").exists());
     }
 }

@@ -2,8 +2,9 @@
 //! namespace for good. Its children have no capabilities there, and no mount reaches the rest of the machine.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::OnceLock;
 
@@ -13,10 +14,13 @@ use nix::sched::{CloneFlags, setns, unshare};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::process::{chdir, getegid, geteuid, pivot_root};
 
-use super::ViewSpec;
+use super::{StandInSpec, ViewSpec};
 
 /// The mount namespace without any view, which this process may return to.
 static PLAIN: OnceLock<File> = OnceLock::new();
+
+/// The directories whose files `ssh` includes in its settings, and refuses unless root or the user owns them.
+const SSH_SETTINGS: [&str; 2] = ["/etc/ssh/ssh_config.d", "/etc/crypto-policies/back-ends"];
 
 const NONE: Option<&str> = None;
 
@@ -24,7 +28,8 @@ fn create_namespaces() -> io::Result<File> {
     let user = geteuid().as_raw();
     let group = getegid().as_raw();
     // Root needs no user namespace, in which it would lose its access to other accounts' files.
-    if user != 0 || unshare(CloneFlags::CLONE_NEWNS).is_err() {
+    let is_mapped = user != 0 || unshare(CloneFlags::CLONE_NEWNS).is_err();
+    if is_mapped {
         unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)?;
         fs::write("/proc/self/setgroups", "deny")?;
         fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
@@ -32,7 +37,24 @@ fn create_namespaces() -> io::Result<File> {
     }
     // As a slave, the namespace still gets the machine's later mounts, such as those of an automounter.
     set_propagation("/".as_ref(), MsFlags::MS_REC | MsFlags::MS_SLAVE)?;
+    if is_mapped {
+        SSH_SETTINGS.iter().try_for_each(|dir| replace_with_own_copy(dir.as_ref()))?;
+    }
     File::open("/proc/self/ns/mnt")
+}
+
+/// Covers a directory of files with a read-only copy. In a user namespace, root's files seem to belong to nobody.
+fn replace_with_own_copy(dir: &Path) -> io::Result<()> {
+    let read = |entry: io::Result<fs::DirEntry>| entry.and_then(|it| Ok((it.path(), fs::read(it.path())?)));
+    // What cannot be copied in full stays as it is.
+    let files: Vec<_> = fs::read_dir(dir).and_then(|entries| entries.map(read).collect()).unwrap_or_default();
+    if files.is_empty() || mount(Some("tmpfs"), dir, Some("tmpfs"), MsFlags::empty(), Some("mode=755")).is_err() {
+        return Ok(());
+    }
+    for (path, content) in files {
+        File::options().write(true).create_new(true).mode(0o644).open(path)?.write_all(&content)?;
+    }
+    Ok(mount(NONE, dir, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, NONE)?)
 }
 
 /// Builds a view. Call [`leave`] afterwards, even after an error.
@@ -43,15 +65,14 @@ pub(crate) fn enter(view: &ViewSpec) -> io::Result<()> {
         PLAIN.get_or_init(|| plain);
     }
     unshare(CloneFlags::CLONE_NEWNS)?;
-    if let Some((stand_in, real)) = &view.stand_in {
-        replace_directory(real, stand_in, &view.path)?;
-    }
+    view.stand_ins.iter().try_for_each(replace_directory)?;
+    view.places.iter().try_for_each(|(path, source)| bind(source, path))?;
     show(view)
 }
 
-/// Replaces the source of the current view.
+/// Replaces the main directory of the current view.
 pub(crate) fn update(view: &ViewSpec) -> io::Result<()> {
-    umount2(&view.path, MntFlags::MNT_DETACH)?;
+    view.path.iter().try_for_each(|path| umount2(path, MntFlags::MNT_DETACH))?;
     show(view)
 }
 
@@ -61,24 +82,25 @@ pub(crate) fn leave() -> io::Result<()> {
 }
 
 fn show(view: &ViewSpec) -> io::Result<()> {
-    let open_real = |name| open(view.path.join(name), OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+    let Some(path) = &view.path else { return Ok(()) };
+    let open_real = |name| open(path.join(name), OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
     let kept = view.kept.iter().map(open_real).collect::<Result<Vec<_>, _>>()?;
-    bind(&view.source, &view.path)?;
+    bind(&view.source, path)?;
     for (name, real) in view.kept.iter().zip(kept) {
-        bind(format!("/proc/self/fd/{}", real.as_raw_fd()).as_ref(), &view.path.join(name))?;
+        bind(format!("/proc/self/fd/{}", real.as_raw_fd()).as_ref(), &path.join(name))?;
     }
     Ok(())
 }
 
-/// Mounts the entries of `real` in `stand_in`, except for the one that leads to `path`, and then puts it in place.
-fn replace_directory(real: &Path, stand_in: &Path, path: &Path) -> io::Result<()> {
+/// Mounts the entries of `real` in `stand_in`, except for its `own`, and then puts it in place.
+fn replace_directory(StandInSpec { dir: stand_in, real, own }: &StandInSpec) -> io::Result<()> {
     bind(stand_in, stand_in)?;
     // The stand-in may lie below one of the entries, whose mount would then copy all earlier ones.
     set_propagation(stand_in, MsFlags::MS_UNBINDABLE)?;
     for entry in fs::read_dir(stand_in)? {
         let entry = entry?;
         let source = real.join(entry.file_name());
-        if !path.starts_with(&source) && !entry.file_type()?.is_symlink() {
+        if !own.iter().any(|name| *name == entry.file_name()) && !entry.file_type()?.is_symlink() {
             match bind(&source, &entry.path()) {
                 // The entry was deleted meanwhile, or is another account's FUSE mount.
                 Err(Errno::ENOENT | Errno::EACCES) => {

@@ -1,4 +1,4 @@
-//! A directory that takes the place of a real one in a view, so that a path below it can exist. Outside the view, its
+//! A directory that takes the place of a real one in a view, so that paths below it can exist. Outside the view, its
 //! mount points are empty files and directories. They take far longer to create than to mount, so stand-ins are reused.
 
 use std::collections::HashMap;
@@ -26,14 +26,14 @@ fn spares() -> MutexGuard<'static, Vec<StandIn>> {
 pub(super) struct StandIn {
     dir: TempDir,
     real: PathBuf,
-    /// The directories that lead from `dir` to the mount point of the view.
-    missing: PathBuf,
-    /// The entries of the real directory, apart from the first part of `missing`.
+    /// The paths that it adds, each with the kind of its mount point. Without one, only the parents exist.
+    missing: Vec<(PathBuf, Option<EntryKind>)>,
+    /// The entries of the real directory, apart from those with which a `missing` path begins.
     entries: HashMap<OsString, EntryKind>,
 }
 
 #[derive(PartialEq)]
-enum EntryKind {
+pub(super) enum EntryKind {
     Directory,
     File,
     Link(PathBuf),
@@ -62,8 +62,8 @@ impl EntryKind {
 }
 
 impl StandIn {
-    /// Provides, in `scratch`, a stand-in for `real` that also has the directory `missing`.
-    pub(super) fn new(real: &Path, missing: &Path, scratch: &Path) -> io::Result<StandIn> {
+    /// Provides, in `scratch`, a stand-in for `real` that also has the `missing` paths.
+    pub(super) fn new(real: &Path, missing: Vec<(PathBuf, Option<EntryKind>)>, scratch: &Path) -> io::Result<StandIn> {
         let listed = match fs::read_dir(real) {
             Ok(entries) => entries.take(MAX_ENTRIES + 1).collect::<io::Result<Vec<_>>>()?,
             // Nothing is lost by hiding a directory that cannot be entered, such as another account's home.
@@ -73,28 +73,33 @@ impl StandIn {
         if listed.len() > MAX_ENTRIES {
             return Err(io::Error::other(format!("{} has more than {MAX_ENTRIES} entries", real.display())));
         }
-        let others = listed.iter().filter(|entry| !missing.starts_with(entry.file_name()));
+        let others = listed.iter().filter(|entry| !missing.iter().any(|(path, _)| path.starts_with(entry.file_name())));
         let entries = others.filter_map(|entry| Some((entry.file_name(), EntryKind::of(entry)?))).collect();
-        let fits = |it: &mut StandIn| it.real == real && it.missing == missing && it.dir().parent() == Some(scratch);
+        let fits = |it: &mut StandIn| it.real == real && it.dir().parent() == Some(scratch);
         let spare = spares().extract_if(.., fits).next().filter(|spare| spare.dir().is_dir());
         let create = || tempfile::Builder::new().prefix(".view-").tempdir_in(scratch);
         let dir = spare.map_or_else(create, |spare| Ok(spare.dir))?;
-        let stand_in = StandIn { dir, real: real.to_owned(), missing: missing.to_owned(), entries };
+        let stand_in = StandIn { dir, real: real.to_owned(), missing, entries };
         stand_in.refresh().map(|()| stand_in)
     }
 
     /// Removes what an earlier tree has left or the real directory has lost, and creates the missing mount points.
     fn refresh(&self) -> io::Result<()> {
         let mut lacking = HashMap::<_, _>::from_iter(&self.entries);
-        for (ups, entry) in self.entries_beside_path() {
-            let name = entry.file_name();
-            if self.is_top(ups) && EntryKind::of(&entry).is_some_and(|kind| self.entries.get(&name) == Some(&kind)) {
-                lacking.remove(&name);
+        for (path, entry) in self.other_entries() {
+            if EntryKind::of(&entry).is_some_and(|kind| self.entries.get(path.as_os_str()) == Some(&kind)) {
+                lacking.remove(&path.into_os_string());
             } else {
                 remove_all(&entry.path())?;
             }
         }
-        fs::create_dir_all(self.dir().join(&self.missing))?;
+        for (name, kind) in &self.missing {
+            let path = self.dir().join(name);
+            if !path.exists() {
+                path.parent().map(fs::create_dir_all).transpose()?;
+                kind.iter().try_for_each(|kind| kind.create(&path))?;
+            }
+        }
         lacking.into_iter().try_for_each(|(name, kind)| kind.create(&self.dir().join(name)))
     }
 
@@ -111,28 +116,34 @@ impl StandIn {
         self.dir.path()
     }
 
-    fn is_top(&self, ups: usize) -> bool {
-        ups == self.missing.iter().count()
-    }
-
-    /// The entries of the directories above the view's mount point, each with the number of `..` that lead to it.
-    fn entries_beside_path(&self) -> Vec<(usize, DirEntry)> {
+    /// The entries that are neither mount points of `missing` paths nor lead to one, each with its relative path.
+    fn other_entries(&self) -> Vec<(PathBuf, DirEntry)> {
         let mut found = Vec::new();
-        for (ups, (own, parent)) in (1..).zip(self.missing.ancestors().zip(self.missing.ancestors().skip(1))) {
-            let entries = fs::read_dir(self.dir().join(parent)).into_iter().flatten().flatten();
-            found.extend(entries.filter(|entry| !own.ends_with(entry.file_name())).map(|entry| (ups, entry)));
+        let mut pending = vec![PathBuf::new()];
+        while let Some(dir) = pending.pop() {
+            for entry in fs::read_dir(self.dir().join(&dir)).into_iter().flatten().flatten() {
+                let path = dir.join(entry.file_name());
+                match self.missing.iter().find(|(missing, _)| missing.starts_with(&path)) {
+                    Some((missing, kind)) if *missing == path && kind.is_some() && EntryKind::of(&entry) == *kind => {}
+                    Some((missing, _)) if *missing != path && EntryKind::of(&entry) == Some(EntryKind::Directory) => {
+                        pending.push(path)
+                    }
+                    _ => found.push((path, entry)),
+                }
+            }
         }
         found
     }
 
-    /// See [`super::View::new_entries`]. Caches in a home directory and temporary files are not worth reporting.
-    pub(super) fn new_entries(&self) -> Vec<(usize, PathBuf)> {
+    /// See [`super::View::new_entries`]. `beside` is the parent of the main directory.
+    pub(super) fn new_entries(&self, beside: Option<&Path>) -> Vec<(PathBuf, PathBuf)> {
         let is_temporary = self.real.ends_with("tmp") || self.real == std::env::temp_dir();
-        let is_new = |(ups, entry): &(usize, DirEntry)| {
+        let is_new = |(path, entry): &(PathBuf, DirEntry)| {
             let name = entry.file_name();
-            let is_litter = name.as_encoded_bytes().starts_with(b".") || is_temporary && *ups > 1;
-            !self.is_top(*ups) || !is_litter && !self.entries.contains_key(&name)
+            let is_litter = name.as_encoded_bytes().starts_with(b".") || is_temporary && beside != Some(&self.real);
+            *path != name || !is_litter && !self.entries.contains_key(&name)
         };
-        self.entries_beside_path().into_iter().filter(is_new).map(|(ups, entry)| (ups, entry.path())).collect()
+        let new = self.other_entries().into_iter().filter(is_new);
+        new.map(|(path, entry)| (self.real.join(path), entry.path())).collect()
     }
 }

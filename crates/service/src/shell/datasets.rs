@@ -48,7 +48,7 @@ pub(super) fn with_datasets_in(
 }
 
 /// Replaces `outcome` with `failure`, but keeps the command's output.
-fn override_outcome(outcome: Result<Value, Failure>, failure: Failure) -> Failure {
+pub(super) fn override_outcome(outcome: Result<Value, Failure>, failure: Failure) -> Failure {
     match outcome {
         Ok(Value::Object(mut result)) => {
             // Omit the exit code of 0, because clients exit with the command's code and the job has failed.

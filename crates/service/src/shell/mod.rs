@@ -43,6 +43,7 @@ use serde_json::Value;
 
 use self::outputs::OutputCollector;
 use self::project::ProjectLayout;
+pub(crate) use self::project::places::JobPlaces;
 use self::residents::ResidentPool;
 pub(crate) use self::residents::SentJob;
 use self::sandbox_dirs::SandboxDirs;
@@ -241,9 +242,7 @@ fn run(
         let _added = layout.map(ProjectLayout::complete).transpose()?;
         run_to_result(prepared, spec.stdin.as_deref(), context)
     });
-    if let Some((layout, view)) = layout.zip(prepared.view.as_ref()) {
-        layout.collect_outside(view.new_entries());
-    }
+    context.0.workspace.iter().for_each(|workspace| prepared.collect_outside(workspace));
     outcome
 }
 
@@ -303,6 +302,10 @@ fn judge(
         outputs.warn(&outputs.denial_warning());
     }
     outputs.differences.home_files.clone_from(&end.missed_in_home);
+    if prepared.view.is_some() && end.status.is_some_and(|status| !status.success()) {
+        let note = outputs.result(None, &end)["STDERR"].as_str().and_then(project::namespace_note);
+        outputs.warn(note.unwrap_or_default());
+    }
     outputs.finish(&end.left_behind);
     let started = prepared.stubs.as_ref().map(ProgramStubs::started).unwrap_or_default();
     outputs.differences.versions = started.other_versions;

@@ -2,13 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
+use mutirao_os::locked;
 use mutirao_process::observer::{self, ObserverFindings, ObserverSpec, Obstacle};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::observation::{Observation, PathUse, Version, escape_path};
 use mutirao_wire::quote;
 use serde_json::Value;
 
-use super::{PreparedCommand, ProjectLayout, conda};
+use super::{PreparedCommand, ProjectLayout, conda, datasets, project};
 use crate::{Context, Failure};
 
 impl PreparedCommand {
@@ -65,14 +66,24 @@ pub(super) fn add_input(observation: &mut Observation, file: Option<&Path>, cont
 
 /// Adds a command's report to the result in its outcome.
 pub(super) fn report(mut observation: Observation, outcome: &mut Result<Value, Failure>, context: &Context) {
-    remove_own_paths(&mut observation, context);
+    if let Some(place) = use_users_paths(&mut observation, context) {
+        let failure = project::places::unshown(&place, context);
+        *outcome = Err(datasets::override_outcome(std::mem::replace(outcome, Ok(Value::Null)), failure));
+    }
     if let Ok(result) | Err(Failure { result: Some(result), .. }) = outcome {
         crate::observation::submit(observation, result, context.0.workspace.as_deref());
     }
 }
 
+/// Makes a report name the user's paths. Returns a place that the command has needed, and this worker cannot show.
+pub(super) fn use_users_paths(observation: &mut Observation, context: &Context) -> Option<PathBuf> {
+    remove_own_paths(observation, context);
+    let places = locked(&context.0.workspace.as_ref()?.places).upgrade()?;
+    places.translate(observation)
+}
+
 /// Removes the outside paths that are the worker's own: its setups, its datasets, and the way to the job's directory.
-pub(super) fn remove_own_paths(observation: &mut Observation, context: &Context) {
+fn remove_own_paths(observation: &mut Observation, context: &Context) {
     let Some(workspace) = context.0.workspace.as_ref().filter(|_| !observation.outside.is_empty()) else { return };
     let Some(Ok(runs)) = workspace.root.parent().map(Path::canonicalize) else { return };
     let run = runs.join(workspace.root.file_name().unwrap_or_default());

@@ -136,7 +136,7 @@ impl<'a> OutputCollector<'a> {
         if printed.is_none()
             && let Some(mut noticed) = self.observed_tree.as_ref().and_then(|tree| tree.upgrade()?.take_notice())
         {
-            super::observed::remove_own_paths(&mut noticed, self.context);
+            super::observed::use_users_paths(&mut noticed, self.context);
             self.has_unreported |= self.context.attempt().is_some() && !noticed.outside.is_empty();
             self.noticed = Some(noticed);
         }

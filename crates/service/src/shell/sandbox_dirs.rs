@@ -135,8 +135,12 @@ fn devices(command: &mut Command, run: &Context) -> io::Result<Vec<PathBuf>> {
 }
 
 fn private_dir_in(dir: &Path) -> io::Result<TempDir> {
+    private_dir_with("mutirao-", dir)
+}
+
+pub(super) fn private_dir_with(prefix: &str, dir: &Path) -> io::Result<TempDir> {
     let mut builder = tempfile::Builder::new();
     #[cfg(unix)]
     builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
-    builder.prefix("mutirao-").rand_bytes(12).tempdir_in(dir)
+    builder.prefix(prefix).rand_bytes(12).tempdir_in(dir)
 }

@@ -4,6 +4,7 @@
 use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::{env, io};
 
 use mutirao_process::THREAD_VARIABLES;
@@ -15,8 +16,9 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::command::{CommandSpec, SANDBOXED_VARIABLE};
 use mutirao_wire::quote;
 use mutirao_wire::slots::CONFINED_METHOD;
-use mutirao_wire::terminal::{SEND_DIRECTORY, TerminalDifferences};
+use mutirao_wire::terminal::{InheritedVariables, SEND_DIRECTORY, TerminalDifferences};
 
+use super::project::places::JobPlaces;
 use super::{ProgramStubs, SandboxDirs, ShellService, command_of, conda, project, slurm, terminal};
 use crate::gpus::unrequested;
 use crate::{Context, Failure, SlurmAllocation, locale, set_pwd, set_unless_given};
@@ -37,10 +39,13 @@ pub(super) struct PreparedCommand {
     pub(super) stubs: Option<ProgramStubs>,
     /// Those of `FILES`, `INPUT` and `OUTPUT` that are the worker's to set.
     pub(super) path_variables: Vec<&'static str>,
-    /// Shows the job's directory at the path of its project.
+    /// Shows the job's project and places at their own paths.
     pub(super) view: Option<View>,
     /// Set if the command runs under the observer.
     pub(super) observer: Option<ObserverSpec>,
+    pub(super) places: Arc<JobPlaces>,
+    /// The terminal's variables, with the internal ones.
+    pub(super) inherited: Option<InheritedVariables>,
     /// The GPU units that are hidden from the command. `None` if something else decides which it sees.
     pub(super) hidden_cards: Option<Vec<u32>>,
     /// `None` for the worker's umask.
@@ -63,6 +68,8 @@ impl PreparedCommand {
             path_variables: Vec::new(),
             view: None,
             observer: None,
+            places: Arc::default(),
+            inherited: None,
             hidden_cards: None,
             umask: None,
             lacks_input: false,
@@ -226,7 +233,7 @@ impl ShellService {
             prepared.compare_with(terminal, context)?;
             prepared.differences.may_be_stale = spec.dir.is_some() && !self.refreshes.ensure(spec, context);
         }
-        Ok(prepared)
+        Ok(PreparedCommand { inherited, ..prepared })
     }
 }
 

@@ -14,6 +14,7 @@ use mutirao_os::fingerprints::{directory_id, directory_of_program, file_version}
 use mutirao_process::sandbox::{SandboxPolicy, SandboxSpec};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
+use mutirao_wire::observation::unescape_path;
 use mutirao_wire::project::ROOT_VARIABLE;
 use mutirao_wire::shell::is_name_char;
 use mutirao_wire::terminal::{
@@ -55,6 +56,7 @@ pub(super) fn inherit(
     let mut variables =
         variables.map_err(|error| Failure::broken(format!("cannot fetch the job's environment variables: {error}")))?;
     use_sent_programs(&mut variables, command, spec, context);
+    skip_placed_programs(&mut variables, spec);
     let lacked =
         ENVIRONMENTS.iter().find(|(name, _)| variables.0.get(*name).is_some_and(|dir| !is_usable(dir.as_ref())));
     // Without `--inherit-env`, only a job that starts a program of that environment fails.
@@ -101,6 +103,21 @@ fn use_sent_programs(variables: &mut InheritedVariables, command: &Command, spec
         && let Ok(moved) = env::join_paths(env::split_paths(path).map(|dir| copy_of(&dir).unwrap_or(dir)))
     {
         *path = moved;
+    }
+}
+
+/// Spares the programs that were sent to their own places from the comparison with the worker's.
+fn skip_placed_programs(variables: &mut InheritedVariables, spec: &CommandSpec) {
+    let inputs = spec.places().into_iter().flat_map(|places| &places.named).filter(|place| place.input.is_some());
+    let inputs = Vec::from_iter(inputs.map(|place| unescape_path(&place.path)));
+    if inputs.is_empty() {
+        return;
+    }
+    for (_, value) in variables.0.iter_mut().filter(|(name, _)| name.starts_with(PROGRAMS_PREFIX)) {
+        let Ok(mut list) = serde_json::from_slice::<ProgramDirectory>(value.as_encoded_bytes()) else { continue };
+        let dir = Path::new(&list.path);
+        list.programs.retain(|name, _| !inputs.iter().any(|input| dir.join(name).starts_with(input)));
+        *value = serde_json::json!(list).to_string().into();
     }
 }
 

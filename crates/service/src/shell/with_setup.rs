@@ -80,7 +80,7 @@ impl ShellService {
                 let mut command = build_run_command(spec, context)?;
                 command.envs(root.map(|root| (ROOT_VARIABLE, root)));
                 let mut prepared = self.start_resident(command, method, spec, &lease, context)?;
-                layout.map(|layout| layout.add_view(&mut prepared, context)).transpose()?;
+                layout.zip(root).map(|(it, root)| it.add_view(&mut prepared, root, spec, context)).transpose()?;
                 Ok(prepared)
             };
             let job = ResidentJob { resident, spec, layout, is_sandboxed: self.policy_for(method).is_some(), context };

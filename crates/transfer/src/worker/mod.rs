@@ -11,6 +11,7 @@ mod meter;
 mod outputs;
 mod overlap;
 mod peek;
+mod places;
 mod resuming;
 mod setups;
 mod slow_start;
@@ -30,7 +31,7 @@ use mutirao_files::attached::OutputsSummary;
 use mutirao_files::link::{LinkPool, LinkRequest, ObjectSink, TransferLink, TransferPeer};
 use mutirao_files::store::AccessScope;
 use mutirao_files::unread::OpenWatch;
-use mutirao_files::worker::Checkout;
+use mutirao_files::worker::{Checkout, worker_entries};
 use mutirao_files::{RECONNECT_TIMEOUT, STALL_TIMEOUT, TreePath, is_transient, stopped};
 use mutirao_process::limits;
 use mutirao_service::setup::{JobCondaEnv, SetupAccess, SetupLease};
@@ -40,8 +41,9 @@ use mutirao_state_machine::refusals::DISK_IS_FULL;
 use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
 use mutirao_transport::Certificates;
 use mutirao_wire::cause::Cause;
+use mutirao_wire::checkpoint::PRINTED_FILE;
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::files::{FileInstructions, SINGLE_USE_SUFFIX, shared_set_of};
+use mutirao_wire::files::{FileInstructions, OUTPUT_FILE, SINGLE_USE_SUFFIX, shared_set_of};
 use mutirao_wire::slots::{CIRCLE_METHOD, FILES_OUT_OF_REACH, ISOLATED_METHOD};
 use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::{Address, JobOrder, Json, ServiceName};
@@ -178,6 +180,10 @@ impl Transfers<'_> {
         let installer = if is_speculative { &ServiceName::run() } else { &run.method };
         let spec = Arc::new(if is_command { CommandSpec::parse(&run.params) } else { CommandSpec::default() });
         workspace.is_guest = scope.is_some();
+        if spec.project.is_some() || spec.places().is_some() {
+            workspace.own_entries.extend(worker_entries().chain([OUTPUT_FILE, PRINTED_FILE]));
+            workspace.caches = scope.is_none().then(|| self.files.home_caches.clone());
+        }
         workspace.command = Some((run.params.clone(), Arc::clone(&spec)));
         let environment =
             spec.conda.as_ref().map(|conda| JobCondaEnv::new(conda, installer.as_str(), owner(installer)));

@@ -14,7 +14,7 @@ use mutirao_files::project::is_cache;
 use mutirao_files::store::Folder;
 use mutirao_files::worker::{Checkout, RunOutputs};
 use mutirao_files::{TreePath, listing, refused};
-use mutirao_service::{JobProject, Workspace};
+use mutirao_service::Workspace;
 use mutirao_state_machine::Outcome;
 use mutirao_store::files::{DATASETS, FILES, SETUPS};
 use mutirao_wire::command::CommandSpec;
@@ -23,7 +23,7 @@ use mutirao_wire::observation::OBSERVED_FILE;
 use mutirao_wire::{Json, MAX_JSON_BYTES, Stream};
 use serde_json::Value;
 
-use super::RunFiles;
+use super::{RunFiles, places};
 
 /// Outputs up to this total size are sent without first asking which objects the master needs, which saves a round
 /// trip.
@@ -88,12 +88,16 @@ pub(super) fn deliver(
     if is_merged {
         outputs.left_behind.extend(checkout.stray_writes(is_worker_entry));
     }
-    outputs.left_behind.extend(workspace.project.get().into_iter().flat_map(JobProject::lost));
+    outputs.left_behind.extend(workspace.lost());
+    let spec = workspace.command.as_ref().map(|(_, spec)| &**spec);
+    spec.into_iter().try_for_each(|spec| places::move_changes(spec, &mut outputs))?;
     checkout.add_internal(&mut outputs, OUTPUT_FILE);
     let is_counted = |name: &TreePath| !name.to_path().is_ok_and(|path| is_cache(&path));
     let count = outputs.tree.iter().filter(|(name, node)| !node.is_directory() && is_counted(name)).count();
     if let Outcome::Ok(result) = outcome {
-        check_expected(expected, checkout, &mut outputs, result);
+        let is_placed = |output: &ExpectedOutput| spec.is_some_and(|it| places::has_output(it, &outputs, &output.name));
+        let others = Vec::from_iter(expected.iter().filter(|output| !is_placed(output)).cloned());
+        check_expected(&others, checkout, &mut outputs, result);
         if result.as_str().len() > MAX_JSON_BYTES {
             fs::write(workspace.root.join(RESULT_FILE), format!("{result}\n"))?;
             *result = Json::trusted(RESULT_IN_FILE);

@@ -16,6 +16,7 @@ pub(crate) mod job_options;
 pub mod needs;
 pub mod option_table;
 pub mod output_cursor;
+pub mod places;
 pub mod project;
 pub(crate) mod records;
 pub(crate) mod replication;

@@ -22,4 +22,7 @@ pub struct ProjectSpec {
     /// Whether the command must not start unless it sees the project at `root`.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub needs_own_path: bool,
+    /// Whether the command or a script names the project after `~` or `$HOME`.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub is_named_from_home: bool,
 }

@@ -101,6 +101,8 @@ pub struct TerminalSnapshot {
     /// The user's umask, which the command gets in place of the worker's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub umask: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub places: Option<super::places::UserPlaces>,
 }
 
 /// How a command's environment on the worker differed from its [`TerminalSnapshot`]. Each list holds names from the

@@ -11,6 +11,7 @@ use mutirao_files::TreePath;
 use mutirao_files::attached::WHOLE_DIRECTORY;
 use mutirao_files::scan::literal_pattern;
 use mutirao_wire::command::CommandSpec;
+use mutirao_wire::project::ProjectSpec;
 use mutirao_wire::{BatchName, JobId};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -111,7 +112,8 @@ impl RelayedProject {
         }
         let needs_own_path = own_path.is_needed(iter::empty()).map_err(io::Error::other)?;
         let mut spec = CommandSpec::default();
-        spec.project = Some(self.project.spec(request.environment.as_deref(), needs_own_path));
+        let project = self.project.spec(request.environment.as_deref(), needs_own_path);
+        spec.project = Some(ProjectSpec { is_named_from_home: own_path.is_named_from_home(iter::empty()), ..project });
         spec.outputs = vec![WHOLE_DIRECTORY.to_owned()];
         datasets.add_to_spec(&mut spec);
         let mut about = describe(&inputs, &datasets, &spec, self.is_update);

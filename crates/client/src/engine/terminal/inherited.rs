@@ -29,9 +29,12 @@ use mutirao_conventions::variables::{
 use mutirao_os::{create_scratch_dir, state_directory};
 use mutirao_wire::batch::digest;
 use mutirao_wire::command::SANDBOXED_VARIABLE;
+use mutirao_wire::places::SETTINGS_VARIABLE;
 use mutirao_wire::terminal::{ENVIRONMENTS, FOR_NEIGHBOURS, InheritedVariables};
 use ring::hmac;
 use serde::Deserialize;
+
+use crate::files::settings::home_settings;
 
 /// Variables in which tools and editors keep their own state. Jobs inherit them, but they differ between terminals
 /// without affecting results.
@@ -75,8 +78,8 @@ pub struct InheritedEnv {
     credentials: BTreeMap<String, u64>,
     /// The variables that each word names.
     words: HashMap<Vec<u8>, Vec<String>>,
-    /// The internal variables that describe the programs on the `PATH`.
-    programs: OnceLock<InheritedVariables>,
+    /// The internal variables that describe the programs on the `PATH`, and hold the settings files.
+    internal: OnceLock<InheritedVariables>,
     key: hmac::Key,
 }
 
@@ -140,7 +143,7 @@ impl InheritedEnv {
             digest,
             credentials,
             words,
-            programs: OnceLock::new(),
+            internal: OnceLock::new(),
             key,
         }
     }
@@ -202,7 +205,13 @@ impl InheritedEnv {
             let names = Vec::from_iter(names).join("=");
             passed.0.insert(FOR_NEIGHBOURS.to_owned(), names.into());
         }
-        passed.0.extend(self.programs.get_or_init(|| super::programs::describe(&self.variables)).0.clone());
+        let describe = || {
+            let mut described = super::programs::describe(&self.variables);
+            let settings = home_settings().and_then(|settings| serde_json::to_string(&settings).ok());
+            described.0.extend(settings.map(|text| (SETTINGS_VARIABLE.to_owned(), text.into())));
+            described
+        };
+        passed.0.extend(self.internal.get_or_init(describe).0.clone());
         passed
     }
 }

@@ -41,6 +41,7 @@ use mutirao_files::project::CONFLICTS_DIR;
 use mutirao_files::{Tree, TreeNode, TreePath};
 use mutirao_wire::JobId;
 use mutirao_wire::batch::digest;
+use mutirao_wire::places::OUTSIDE_DIR;
 use mutirao_wire::setup::is_from_neighbour;
 
 use self::commit::{MergeAbort, MergeCommit};
@@ -208,7 +209,7 @@ impl OutputMerge {
             Err(error) if error.kind() == ErrorKind::NotFound && !is_ok => return Ok(None),
             tree => tree?.clone(),
         };
-        for name in outputs.made_by_worker()? {
+        for name in outputs.made_by_worker()?.into_iter().chain(TreePath::parse(OUTSIDE_DIR)) {
             tree.remove(&name);
         }
         let attached = OutputsSummary::from_result(&outputs.result).unwrap_or_default();

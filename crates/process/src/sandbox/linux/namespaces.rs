@@ -207,6 +207,14 @@ pub(super) fn mount_all(sandbox: &SandboxSpec) -> io::Result<Vec<u64>> {
             mount(NONE, path, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_BIND | read_only, NONE)?;
         }
     }
+    // The worker's links beside the job's directory lead to the user's named paths.
+    if let Some(workspace) = sandbox.workspace.as_deref().filter(|dir| parents.contains(dir)) {
+        for entry in fs::read_dir(host_path(workspace))?.flatten() {
+            if let Ok(target) = fs::read_link(entry.path()) {
+                std::os::unix::fs::symlink(target, workspace.join(entry.file_name()))?;
+            }
+        }
+    }
     // The parents of the mount points have the names of host directories, but not their contents. Make listing them
     // fail, so that they do not seem to be empty.
     parents.into_iter().try_for_each(|dir| fs::set_permissions(dir, Permissions::from_mode(TRAVERSE_ONLY)))?;

@@ -61,9 +61,9 @@ pub(super) fn check_disk(sandbox: &SandboxSpec, members: &[i32]) -> Result<(), S
     open.flat_map(|it| it.path().metadata())
         .filter(|it| it.is_file() && it.nlink() == 0)
         .try_for_each(|it| count(&it))?;
-    let mut dirs = Vec::from_iter(
-        sandbox.workspace.iter().chain([&sandbox.home, &sandbox.scratch]).map(|dir| super::namespaces::host_path(dir)),
-    );
+    let tops = || sandbox.workspace.iter().chain([&sandbox.home, &sandbox.scratch]);
+    let others = sandbox.writable.iter().filter(|dir| !tops().any(|top| dir.starts_with(top)));
+    let mut dirs = Vec::from_iter(tops().chain(others).map(|dir| super::namespaces::host_path(dir)));
     while let Some(dir) = dirs.pop() {
         for path in ignore_missing(list_dir(&dir))?.into_iter().flatten() {
             if let Some(found) = ignore_missing(path.symlink_metadata())? {

@@ -1,23 +1,27 @@
 //! Runs a command in the user's project, of whose root the job's directory is a copy.
 //!
-//! An unsandboxed command sees that copy at the project's *own path* if a [`View`] can be built. Any other gets the
+//! An unsandboxed command sees that copy at the project's *own path* if a [view] can be built. Any other gets the
 //! *plain* layout, in the job's directory itself, unless it needs the own path: then it is refused before it starts.
 //!
 //! If planning or mounting the view fails, nothing has run, so the command can be prepared again for the plain layout.
 //! A resident process keeps its namespace, in which its watchdog mounts each job's directory.
 
+mod collect;
 mod entries;
 pub(super) mod git;
+pub(super) mod places;
+mod report;
+mod scaffold;
 
 use std::collections::HashSet;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{LazyLock, Mutex, PoisonError};
-use std::{fs, io};
 
 use mutirao_conventions::software::OWN_PATH_REMEDY;
-use mutirao_os::FileStamp;
-use mutirao_process::view::{self, View};
+use mutirao_os::{FileStamp, locked};
+use mutirao_process::view;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::project::{ProjectSpec, ROOT_VARIABLE};
@@ -30,6 +34,8 @@ use crate::{Context, Failure, JobFiles, Workspace, set_unless_given};
 
 /// A job that has this variable gets in it a program that builds views, as Snakemake's steps do.
 const BUILDER_VARIABLE: &str = "MUTIRAO_VIEW";
+
+const RELATIVE_PATHS: &str = "use relative paths, or $JOB_PROJECT";
 
 /// Where one attempt to start a command shows it its project.
 pub(super) struct ProjectLayout<'a> {
@@ -46,10 +52,10 @@ pub(super) struct ProjectLayout<'a> {
     pub(super) kept: Vec<PathBuf>,
 }
 
-/// Makes [`ShellService::with_project`] give up the project's own path. The returned failure is never reported.
+/// Makes [`ShellService::with_project`] give up the view. The returned failure is never reported.
 pub(super) fn view_failure(why: impl std::fmt::Display, context: &Context) -> Failure {
-    if let Some(project) = context.0.workspace.as_ref().and_then(|workspace| workspace.project.get()) {
-        project.view_error.get_or_init(|| why.to_string());
+    if let Some(workspace) = &context.0.workspace {
+        workspace.view_error.get_or_init(|| why.to_string());
     }
     Failure::broken(why.to_string())
 }
@@ -63,19 +69,23 @@ impl ShellService {
         context: &Context,
         work: impl Fn(Option<&ProjectLayout<'_>>) -> Result<Value, Failure>,
     ) -> Result<Value, Failure> {
-        let Some(project) = &spec.project else { return work(None) };
-        let is_sandboxed = self.policy_for(method).is_some();
+        let has_places = spec.places().is_some_and(|places| !places.named.is_empty());
+        if spec.project.is_none() && !has_places {
+            return work(None);
+        }
         let (why, remedy) = match view::unavailable_reason() {
-            _ if is_sandboxed => ("the job runs in a sandbox", "use relative paths, or $JOB_PROJECT"),
-            _ if spec.plain => ("the job has --plain", "use relative paths, or $JOB_PROJECT"),
+            _ if self.policy_for(method).is_some() => ("the job runs in a sandbox", RELATIVE_PATHS),
+            _ if spec.plain => ("the job has --plain", RELATIVE_PATHS),
             Some(why) => (why, OWN_PATH_REMEDY),
             None => {
-                let layout = ProjectLayout::new(project, true, spec, context)?;
-                let outcome = work(Some(&layout));
-                let Some(why) = layout.paths.view_error.get() else { return outcome };
-                (why.as_str(), "use relative paths, or $JOB_PROJECT")
+                let layout = spec.project.as_ref().map(|it| ProjectLayout::new(it, true, spec, context)).transpose()?;
+                let outcome = work(layout.as_ref());
+                let Some(why) = context.0.workspace.as_ref().and_then(|it| it.view_error.get()) else { return outcome };
+                (why.as_str(), RELATIVE_PATHS)
             }
         };
+        view_failure(why, context);
+        let Some(project) = &spec.project else { return work(None) };
         if project.needs_own_path {
             context.0.set_cause(Cause::NoEnvironment);
             let root = quote(&project.root, 200);
@@ -93,7 +103,10 @@ impl ShellService {
         spec: &CommandSpec,
         context: &Context,
     ) -> Result<PreparedCommand, Failure> {
-        let Some(layout) = layout else { return self.prepare_command(command, method, spec, context) };
+        let Some(layout) = layout else {
+            let mut prepared = self.prepare_command(command, method, spec, context)?;
+            return prepared.add_places(None, spec, context).map(|()| prepared);
+        };
         command.env(ROOT_VARIABLE, layout.root());
         if layout.has_own_path {
             // A file cannot be renamed from one mount to another, so these paths must be in the view too.
@@ -106,7 +119,7 @@ impl ShellService {
         let mut prepared = self.prepare_command(command, method, spec, context)?;
         prepared.set_dir(&layout.start_in(layout.root()));
         prepared.use_terminal_pwd(spec);
-        layout.add_view(&mut prepared, context)?;
+        layout.add_view(&mut prepared, layout.root(), spec, context)?;
         Ok(prepared)
     }
 }
@@ -157,14 +170,16 @@ impl<'a> ProjectLayout<'a> {
         join(root, &self.paths.dir)
     }
 
-    /// Plans the command's view, if it gets one. Call it last, because a view lacks directories that are created later.
-    pub(super) fn add_view(&self, prepared: &mut PreparedCommand, context: &Context) -> Result<(), Failure> {
-        if self.has_own_path {
-            load_gpu_driver(context);
-            let scratch = self.dir.ancestors().nth(2).unwrap_or(&self.dir);
-            let view = View::new(self.root(), &self.dir, &self.kept, scratch);
-            prepared.view = Some(view.map_err(|error| view_failure(error, context))?);
-        } else if prepared.sandbox().is_none() && self.is_real_project_news() {
+    /// Gives the command its view and its [places]. `seen` is where it sees the root.
+    pub(super) fn add_view(
+        &self,
+        prepared: &mut PreparedCommand,
+        seen: &Path,
+        spec: &CommandSpec,
+        context: &Context,
+    ) -> Result<(), Failure> {
+        prepared.add_places(Some((self, seen)), spec, context)?;
+        if !self.has_own_path && prepared.sandbox().is_none() && self.is_real_project_news() {
             prepared.warnings += &format!(
                 "mutirao: warning: on this worker, absolute paths into {} lead to the real project, not to the job's \
                  copy, so changes made through them cannot be undone\n",
@@ -182,20 +197,23 @@ impl<'a> ProjectLayout<'a> {
             && KNOWN.lock().unwrap_or_else(PoisonError::into_inner).insert(self.spec.root.clone())
     }
 
-    /// Treats what a command has created above the root like what it writes to `..` in the plain layout. Each entry
-    /// comes with the number of `..` that lead to it.
-    pub(super) fn collect_outside(&self, entries: Vec<(usize, PathBuf)>) {
-        for (ups, path) in entries {
-            let name = path.file_name().unwrap_or_default();
-            let beside = self.workspace.root.join(name);
-            if ups > 1 || beside.symlink_metadata().is_ok() || fs::rename(&path, beside).is_err() {
-                let mut lost = self.paths.lost.lock().unwrap_or_else(PoisonError::into_inner);
-                lost.push(format!("{}{}", "../".repeat(ups), name.display()));
-                // A resident process's next job must not be blamed for it. The rest goes with the process.
-                let _: io::Result<()> = mutirao_os::remove_all(&path);
-            }
+    /// Treats entries like what the command writes to `..` in the job's directory.
+    pub(super) fn collect_beside(&self, entries: impl Iterator<Item = PathBuf>) {
+        for entry in entries.filter(|entry| !self.workspace.move_beside(entry)) {
+            locked(&self.workspace.lost).push(format!("../{}", entry.file_name().unwrap_or_default().display()));
+            // A resident process's next job must not be blamed for it.
+            let _: io::Result<()> = mutirao_os::remove_all(&entry);
         }
     }
+}
+
+/// The note for a failed command whose last `errors` may be due to the user namespace of its view.
+pub(super) fn namespace_note(errors: &str) -> Option<&'static str> {
+    const SIGNS: [&str; 7] = ["chgrp", "chown", "changing group", "changing owner", "Bad owner", "sudo:", "setuid"];
+    SIGNS.iter().any(|sign| errors.contains(sign)).then_some(
+        "mutirao: to show its files at their own paths, the job has run in a user namespace, where it cannot use other \
+         groups or setuid programs; if it needs them, add --plain\n",
+    )
 }
 
 fn unusable_dir(error: io::Error) -> Failure {

@@ -103,11 +103,11 @@ impl ResidentProcess {
             moved.move_back()?;
             if let Some((layout, visible)) = job.layout.zip(visible) {
                 let beside = fs::read_dir(visible.with_file_name(""))?.flatten();
-                layout.collect_outside(beside.map(|entry| (1, entry.path())).collect());
+                layout.collect_beside(beside.map(|entry| entry.path()));
             }
         }
-        if let Some((layout, view)) = job.layout.zip(self.prepared.view.as_ref()) {
-            layout.collect_outside(view.new_entries());
+        job.context.0.workspace.iter().for_each(|workspace| self.prepared.collect_outside(workspace));
+        if job.layout.is_some() && self.prepared.view.is_some() {
             // Another job may get the directory, and the real project must stay hidden. A process with a checkpoint
             // keeps the directory until it exits.
             if outcome.is_ok() && self.checkpoint.is_none() {

@@ -45,6 +45,7 @@ pub use summary::{
 };
 
 use super::conda::CondaEnvironment;
+use super::places::UserPlaces;
 use super::project::ProjectSpec;
 use super::setup::SetupSpec;
 use super::terminal::TerminalSnapshot;
@@ -288,6 +289,11 @@ impl CommandSpec {
     /// Whether the client wants to know what the command uses.
     pub fn observes(&self) -> bool {
         !self.plain && self.terminal.as_ref().is_some_and(|terminal| terminal.observes)
+    }
+
+    /// The user's home directory, and the named paths outside the job's directory.
+    pub fn places(&self) -> Option<&UserPlaces> {
+        self.terminal.as_ref()?.places.as_ref()
     }
 
     /// The umask of the command. `None` for that of the worker.
