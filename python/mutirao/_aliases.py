@@ -13,7 +13,6 @@ ALIASES = {
     "mutirao._memmaps": "mutirao._pickling._memmaps",
     "mutirao._nearby": "mutirao._cluster._offers",
     "mutirao._place": "mutirao._worker._workdir",
-    "mutirao._project": "mutirao._cache._journal",
     "mutirao._shared": "mutirao._pickling._shared",
     "mutirao._strided": "mutirao._pickling._strided",
 }

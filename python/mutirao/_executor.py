@@ -169,6 +169,7 @@ class Executor(concurrent.futures.Executor):
         env: Variables for the processes.
         inherit_env: By default, calls get this program's variables, except credentials that they do not name. `True`
             adds those and implies `local`, and `False` passes none.
+        plain: Whether calls run without the observer, as with `--plain`, so that they can start debuggers or `sudo`.
 
     Raises:
         ClusterError: The master cannot be reached, or refuses the credentials.
@@ -213,6 +214,7 @@ class Executor(concurrent.futures.Executor):
         local: bool = False,
         env: Mapping[str, str] | None = None,
         inherit_env: bool | None = None,
+        plain: bool = False,
     ) -> None:
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
@@ -278,6 +280,7 @@ class Executor(concurrent.futures.Executor):
             self._variables["MUTIRAO_MAX_CALLS"] = f"{max_tasks_per_child:d}"
         self._lock = threading.RLock()
         self._limit = max_workers
+        self._is_plain = plain
         packages = listed(packages)
         needs = listed(needs)
         first_call = None if initializer is None else (initializer, initargs := tuple(initargs))
@@ -543,7 +546,7 @@ class Executor(concurrent.futures.Executor):
             if project and identity.inputs:
                 identity = identity._replace(inputs=digest_of(project.digest())[:6])
             claimed = self._calls.claim(call, identity, self._job, directory)
-            named = claimed, identity.paths, _classes.report(identity.classes)
+            named = claimed, _classes.report(identity.classes)
         place = None
         if files and self._calls.shares_directory:
             # The workers of this program read its files where they are.
@@ -579,6 +582,12 @@ class Executor(concurrent.futures.Executor):
             params["python"] = self._version
         if self._has_directory:
             params["resident"].update(has_inputs=True, has_outputs=True)
+        if self._is_plain:
+            params["plain"] = True
+        elif self._has_directory or self._identities:
+            params["terminal"]["observes"] = True
+        elif not self._calls.is_local:
+            params["resident"]["caller_id"] = self._calls.bridge.directory
         self._uploads.submit_after(uploaded, call, {**self._job, "PARAMS": params}, inherited)
 
     def _identify(

@@ -1,11 +1,8 @@
 """The files of calls, and calls on workers that lack the caller's directory."""
 
 import logging
-import marshal
 import os
-import pickle
 import shutil
-import sys
 import time
 from pathlib import Path
 
@@ -13,7 +10,6 @@ import joblib
 import mutirao
 import pytest
 import test_labs
-from mutirao._worker._lookups import Lookups
 from nodes import until
 from test_executor import printed_by
 
@@ -84,18 +80,20 @@ def test_calls_that_write_one_name_lose_nothing(cluster):
         assert "several calls append to 'log'" in str(pool.submit(add).exception())
 
 
-def test_a_call_that_has_only_looked_for_a_file_is_kept(cluster, caplog):
+def test_a_call_may_do_without_a_credential_or_a_repository_but_not_without_another_file(cluster, caplog):
     def work():
         Path("made").touch()
-        return [os.path.exists(name) for name in (".git", ".env", "unsent.txt")]
+        return [os.path.exists(name) for name in (".git", ".env")]
 
     Path(".git").mkdir()
     Path(".env").touch()
     with mutirao.Executor(output_dir="out") as pool:
-        assert [pool.submit(work).result() for _ in "ab"] == [[False] * 3] * 2
+        assert [pool.submit(work).result() for _ in "ab"] == [[False] * 2] * 2
         assert isinstance(pool.submit(lambda: work() and 1 / 0).exception(), ZeroDivisionError)
         assert "data" in str(pool.submit(lambda: work() and list(Path().glob("data/*"))).exception())
-    assert Path("out/made").exists() and caplog.text.count("looked for 'unsent.txt'") == 1
+        assert "unsent.txt" in str(pool.submit(os.path.exists, "unsent.txt").exception())
+        assert "genomes/b" in str(pool.submit(os.system, "n=genomes; cat $n/b").exception())
+    assert Path("out/made").exists() and caplog.text.count("looked for '.env'") == 1
 
 
 @in_labs
@@ -128,11 +126,25 @@ def test_a_call_makes_a_folder_whose_parent_only_the_caller_has(cluster):
         pool.submit(Path("data/new").mkdir, parents=True).result()
 
 
-def test_without_a_sandbox_the_paths_in_the_code_stand_for_the_lookups_of_a_compiled_library(monkeypatch):
-    monkeypatch.setitem(sys.modules, "duckdb", None)
-    monkeypatch.setattr("mutirao._code._sources._known", {})
-    code = compile("lambda n: ('data/a.csv', f'absent/{n}.h5', '/caller/main.py')", "", "eval")
-    assert Lookups().take([pickle.dumps(marshal.dumps(code))]) == ["absent"]
+@in_labs
+def test_a_call_on_a_worker_without_the_directory_neither_misses_nor_leaves_a_file(nodes, tmp_path, monkeypatch):
+    master = nodes.master("master")
+    hide = ["unshare", "-rm", "sh", "-ec", f'mount -t tmpfs none {tmp_path}; exec "$@"', "sh"]
+    nodes.worker(master, "far", "--slots=1", through=hide)
+    monkeypatch.setenv("NODE_TO", master.address)
+    monkeypatch.chdir("data")
+    calls = [
+        (lambda: __import__("ctypes").CDLL(None).access(b"a" + b".csv", 0), "could not find"),
+        (lambda: os.system("echo 1 > made"), "would stay on its worker"),
+        (lambda: os.system(f"d={tmp_path}; echo 1 > $d/beside"), "would stay on its worker"),
+    ]
+    with mutirao.Executor() as pool:
+        assert pool.submit(os.system, "f=$(mktemp); echo 1 > $f; rm $f; test ! -e absent").result() == 0
+        for call, words in calls:
+            assert words in str(pool.submit(call).exception())
+        nodes.worker(master, "desk", "--slots=1")
+        assert [pool.submit(call).result() for call, _ in calls] == [0] * 3
+    assert Path("made").exists() and Path("../beside").exists()
 
 
 def test_a_call_that_changes_a_dataset_fails(cluster, tmp_path):
@@ -166,7 +178,7 @@ LOOKS = """
         # Only the first of these imports the module.
         for call in [pool.submit(lambda: beside.HAS_DATA) for _ in range(2)]:
             print(call.exception())
-        print(pool.submit(lambda: os.path.exists("absent") or pathlib.Path("left.bin").write_text("a")).result())
+        print(pool.submit(lambda: os.path.exists("absent") or pathlib.Path("left.bin").write_text("a")).exception())
 """
 
 
@@ -177,10 +189,11 @@ def test_a_call_that_misses_a_file_of_the_caller_has_no_result_without_a_home(co
     Path(".config/rate").touch()
     Path("plugin.py").touch()
     Path("beside.py").write_text("import pathlib\nHAS_DATA = pathlib.Path(__file__).with_name('data').exists()")
-    out, notes = printed_by(tmp_path, LOOKS)
-    *errors, last = out.splitlines()
-    assert len(errors) == 12 and all(str(tmp_path) in error and "project=True" in error for error in errors), out
-    assert last == "1" and notes.count("substitute directory") == notes.count("left 'left.bin'") == 1
+    errors = printed_by(tmp_path, LOOKS)[0].splitlines()
+    assert len(errors) == 13
+    for error in errors:
+        assert str(tmp_path) in error and "project=True" in error, errors.index(error)
+    assert "left.bin', which would stay on its worker" in errors[-1]
 
 
 @in_labs

@@ -9,7 +9,6 @@ import sqlite3
 import subprocess
 import sys
 import tempfile
-import threading
 import uuid
 from contextlib import closing
 from pathlib import Path
@@ -160,10 +159,13 @@ OUTSIDE = "os.sys.modules['pathlib'].Path(os.pardir, 'outside')"
         (f"{READ}(f'data/fold{{1 + 1}}.csv'.encode())", "echo 2 > data/fold2.csv"),
         (f"{FORKED}(os.sys.modules['pathlib'].Path.read_text, [{OUTSIDE}])", "echo 2 > ../outside"),
         ("[entry.stat().st_size for entry in os.scandir('data')]", "echo 22 > data/a"),
+        (f"{READ}(b'../' + bytes([115, 104]) + b'elf/a')", "echo 2 > ../shelf/a"),
+        ("os.sys.modules['importlib.util'].find_spec('new') and 1", "touch new.py"),
         (f"os.popen('{sys.executable} -c \"import module\"').read()", "echo 'print(22)' > module.py"),
     ],
 )
-def test_a_change_counts_however_the_call_has_used_the_file(run, expression, edit):
+def test_a_change_counts_however_the_call_has_used_the_file(run, expression, edit, monkeypatch):
+    monkeypatch.syspath_prepend(os.getcwd())
     shell("echo 1 > ../outside; ln -s ../outside link; ln -s . loop; echo 0 > data/a; touch notes module.py")
     shell(f"{sys.executable} -m compileall -q module.py; mkdir ../shelf; echo 1 > ../shelf/a")
     shell("echo 1 > data/text.md")
@@ -174,21 +176,11 @@ def test_a_change_counts_however_the_call_has_used_the_file(run, expression, edi
     assert run(expression)[0] != first[0]
 
 
-@pytest.mark.parametrize("marker", [".git", "pyproject.toml"])
-def test_the_project_is_found_from_a_subdirectory(run, marker, monkeypatch):
-    shell(f"touch {marker}; echo 1 > data/a")
-    monkeypatch.chdir("out")
-    expression = f"{READ}(b'../data/a')"
-    first = run(expression)
-    assert run(expression) == first
-    shell("echo 2 > ../data/a")
-    assert run(expression)[0] == b"2"
-
-
-def test_what_compiled_code_has_not_used_reruns_nothing(run):
+def test_what_a_call_has_not_used_reruns_nothing(run, monkeypatch):
+    monkeypatch.syspath_prepend(os.getcwd())
     shell("echo 1 > data/train.csv; echo 2 > data/labels.csv; touch notes.md")
     expression = f"{READ}('data/train.csv'.encode()), os.path.isfile('data/labels.csv'), open('data/labels.csv').read()"
-    expression += ", glob.glob('data/*.png')"
+    expression += ", glob.glob('out/*.png'), os.sys.modules['importlib.util'].find_spec('tomllib').name"
     first = run(expression)
     shell("touch new.md other.py loss.png data/other.csv data/train2.csv '#notes.md#'; echo more >> notes.md")
     # A checkout of another branch and back does this.
@@ -207,22 +199,6 @@ def test_a_temporary_directory_of_a_call_does_not_count(cluster):
             return pool.submit(work).result()
 
     assert run() == run()
-
-
-def test_what_the_program_writes_to_its_database_during_a_call_does_not_count(run):
-    def write_meanwhile():
-        with open("../gate", "w"):
-            write_table(2)
-
-    os.mkfifo("../gate")
-    write_table(1)
-    with closing(sqlite3.connect("data/table.db")):
-        results = []
-        for value in 3, 4:
-            threading.Thread(target=write_meanwhile, daemon=True).start()
-            results.append(run("ctypes.c_int and open('../gate').read()"))
-            write_table(value)
-    assert results[0] == results[1]
 
 
 def test_a_write_through_a_memory_map_counts(run, monkeypatch):
@@ -262,32 +238,32 @@ def test_a_worker_checks_the_files_that_only_it_has(nodes, tmp_path, monkeypatch
     assert isinstance(run().exception(), FileNotFoundError)
 
 
-def test_a_file_that_changes_after_it_was_read_counts(run):
+def test_an_edit_and_an_append_are_applied_once(run):
     shell("echo 1 > data/a")
-    assert [run("os.popen('cat data/?; echo 2 | tee data/? >&2').read()")[0] for _ in "ab"] == ["1\n", "2\n"]
+    expression = "os.popen('cat data/a; sed -i s/^/0/ data/a; echo done >> log').read()"
+    first = run(expression)
+    shell("echo more >> log")
+    assert run(expression) == first and Path("data/a").read_text() == "01\n"
+    shell("echo 2 > data/a")
+    assert run(expression)[0] == "2\n"
 
 
-def test_without_observation_the_whole_project_is_compared(run, tmp_path):
-    (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['mutirao._cache._inotify'] = None")
-    options = {"env": {"PYTHONPATH": str(tmp_path)}}
-    shell("echo 1 > data/a; touch notes")
-    first = run("os.popen('cat data/?').read()", **options)
-    assert run("os.popen('cat data/?').read()", **options) == first
-    shell("echo unrelated > notes")
-    assert run("os.popen('cat data/?').read()", **options) != first
+def test_without_the_observer_only_what_was_sent_can_be_checked(run):
+    shell("echo 1 > data/a; touch data/notes")
+    assert run("1", plain=True) != run("1", plain=True)
+    expression = "open('data/a').read()"
+    first = run(expression, plain=True, input="data")
+    assert run(expression, plain=True, input="data") == first
+    shell("echo unrelated > data/notes")
+    assert run(expression, plain=True, input="data") != first
 
 
-@pytest.mark.parametrize("name", ["*.journal", "snapshot"])
+@pytest.mark.parametrize("name", ["*.journal", "packages"])
 def test_a_call_with_a_damaged_record_runs_again(run, name):
     first = run("1")
     for path in Path(os.environ["XDG_CACHE_HOME"]).glob(f"mutirao/projects/*/*/{name}"):
         path.write_bytes(path.read_bytes()[:-9])
     assert run("1") != first
-
-
-def test_nothing_is_reused_in_a_project_that_is_too_large(run, monkeypatch):
-    monkeypatch.setattr("mutirao._cache._freshness._MAX_ENTRIES", 1)
-    assert run("1") != run("1")
 
 
 def test_a_new_package_counts_only_if_the_call_has_looked_for_it(run, tmp_path, monkeypatch):

@@ -276,7 +276,7 @@ shell.showtraceback = lambda *_, **__: None
 def run(name, text):
     shell.run_cell(text, cell_id=name if has_ids else None).raise_error()
 def begun():
-    return sorted(name[0] for name in os.listdir(os.environ["MARKS"]) if name != "go")
+    return sorted(name[0] for name in os.listdir(os.environ["MARKS"]))
 def is_blocked():
     # Python does not notice a signal that arrives just before a thread blocks on a lock.
     is_waiting = sys._current_frames()[threading.main_thread().ident].f_code.co_name == "wait"
@@ -287,13 +287,14 @@ def interrupt():
         time.sleep(0.01)
     signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 run("setup", f'''
-import dataclasses, mutirao, os, tempfile, time
+import dataclasses, fcntl, mutirao, os, tempfile
+fcntl.flock(gate := os.open(os.environ["MARKS"], os.O_RDONLY), fcntl.LOCK_EX)
 connect = lambda: mutirao.Executor(batch={batch!r}, update=True, inherit_env=True)
 pool = connect()
 def work(number):
     mark = tempfile.mkdtemp(prefix=str(number), dir=os.environ["MARKS"])
-    while number and not os.path.exists(os.environ["MARKS"] + "/go"):
-        time.sleep(0.02)
+    if number:
+        fcntl.flock(os.open(os.environ["MARKS"], os.O_RDONLY), fcntl.LOCK_SH)
     return Draw(mark)
 ''')
 sweep = f'''
@@ -311,7 +312,7 @@ try:
 except KeyboardInterrupt:
     report = {"interrupted": shell.user_ns["seen"]}
 run("other", "other = pool.submit(work, 0).result().value")
-open(os.environ["MARKS"] + "/go", "w").close()
+os.close(shell.user_ns["gate"])
 for name in "resumed", "repeated":
     run("sweep", sweep + "# edited")
     report[name] = shell.user_ns["seen"], "".join(begun())

@@ -12,6 +12,7 @@ import mutirao
 import pytest
 from mutirao._cache import _inputs
 from mutirao._cache._journal import Access
+from mutirao._worker._observer import Use
 from nodes import until
 
 pytestmark = pytest.mark.usefixtures("cluster")
@@ -44,7 +45,7 @@ def tokens(options, chosen):
     def run(function, *args):
         return function(*args), os.urandom(8)
 
-    # As functions of this module, they would name all files that any test names.
+    # As functions of this module, they would make the calls import it.
     for function in (run, *(call[0] for call in chosen.values())):
         function.__module__ = "__main__"
     with mutirao.Executor(**options) as pool:
@@ -68,15 +69,14 @@ def test_each_change_repeats_the_calls_that_it_concerns(options, kind):
     hdf5("data/1.h5", 1)
     options[kind] = "data"
     before = tokens(options, calls())
-    # A command may look for any new name.
     for change, concerned in [
         (lambda: Path("data/a.txt").write_text("new"), "read"),
         (lambda: Path("data/b.txt").write_text("new"), "linked"),
         (lambda: Path("data/c.txt").write_text("new"), "command"),
         (lambda: hdf5("data/1.h5", 2), "compiled"),
-        (lambda: hdf5("data/2.h5", 2), "command"),
-        (lambda: Path("data/optional.txt").touch(), "optional command"),
-        (lambda: (Path("data/parts/1").unlink(), Path("data/2.log").touch()), "listed globbed command"),
+        (lambda: hdf5("data/2.h5", 2), "globbed"),
+        (lambda: Path("data/optional.txt").touch(), "optional globbed"),
+        (lambda: (Path("data/parts/1").unlink(), Path("data/2.log").touch()), "listed globbed"),
         (lambda: Path("data/a.txt").touch(), ""),
     ]:
         change()
@@ -119,21 +119,13 @@ def test_an_unfinished_call_is_not_taken_over_with_other_inputs(options, tmp_pat
     assert keys[0] == key != keys[1]
 
 
-def test_a_process_without_a_journal_names_directories_instead_of_many_files(tmp_path):
-    uses = _inputs.Uses()
-    uses.begin(str(tmp_path), str(tmp_path), "inputs-1")
+def test_a_process_without_a_journal_names_directories_instead_of_many_files():
     before = {f"images/{number}": "f1" for number in range(5000)}
-    for name in before:
-        uses.observe("read", str(tmp_path / name), True)
-    found = uses.end(has_programs=False, has_journal=False)
+    uses = [Use(f"/job/{name}", "1 1 1", "1 1 1", is_read=True) for name in before]
+    found = _inputs.Uses().of_call(uses, "/job", has_journal=False)
     assert len(found) < 200 and Access("input", "images", "each") in found
     for now, is_affected in ({**before, "images/new": "f1"}, False), ({**before, "images/4999": "f2"}, True):
-        assert any(_inputs.Changes(before, now).affecting(use, False) for use in found) is is_affected
-
-
-def test_where_compiled_code_is_not_observed_any_change_counts_for_it():
-    changes = _inputs.Changes({"a": "f1"}, {"a": "f2"})
-    assert [changes.affecting(Access("input", "", "os-tree"), is_native) for is_native in (False, True)] == [None, "a"]
+        assert any(name for use in found for name in _inputs.Changes(before, now).affecting(use)) is is_affected
 
 
 def test_a_lazy_dataset_and_a_database_with_a_log_repeat_nothing(options):

@@ -136,7 +136,9 @@ def test_a_call_runs_again_exactly_if_something_that_it_has_used_has_changed(rep
         edit(repository, commands, number)
         after = sweep(repository, "update")
         assert values(after) == values(sweep(repository, "loky") if names else before), commands
-        assert {name for name in after if after[name] != before[name]} == set(names), commands
+        repeated = {name for name in after if after[name] != before[name]}
+        # Testing a file also reveals its times.
+        assert set(names) <= repeated <= {*names, "optional"}, commands
         before = after
 
 

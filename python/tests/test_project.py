@@ -290,6 +290,40 @@ def test_an_update_reuses_calls_until_the_project_changes(has_own_path, run):
     assert out == "['5555']\n" and "reused 0 of 2" in notes
 
 
+def test_an_update_sees_its_earlier_outputs_and_applies_an_edit_or_append_once(has_own_path, run):
+    write({"log": "start\n"})
+    text = f"""
+        def make(name):
+            os.makedirs("../out", exist_ok=True)
+            Path("../out", name).write_text(Path("../data", name).read_text())
+            with open("../log", "a") as log:
+                print(name, file=log)
+        def edit():
+            Path("../obsolete").write_text(Path("../obsolete").read_text() + "x")
+        with Pool(batch="earlier-{has_own_path}", update=True, max_tasks_per_child=1) as pool:
+            print(pool.submit(lambda: sorted(path.name for path in Path("../out").glob("*"))).result())
+            list(pool.map(make, ["a.csv", "b.csv"])), pool.submit(edit).result()
+    """
+    assert run(text)[0] == "[]\n"
+    for reused in 3, 4:
+        out, notes = run(text)
+        assert out == "['a.csv', 'b.csv']\n" and f"reused {reused} of 4" in notes, notes
+    assert sorted(Path("log").read_text().split()) == ["a.csv", "b.csv", "start"]
+    assert Path("obsolete").read_text() == "x"
+    os.remove("out/b.csv")
+    assert run(text)[0] == "['a.csv']\n" and Path("out/b.csv").read_text() == "2"
+
+
+def test_a_call_leaves_no_result_outside_the_project(has_own_path, run):
+    text = """
+        with Pool() as pool:
+            print(pool.submit(os.system, "mkdir -p ~/results; echo 1 > ~/results/a").exception())
+            print(pool.submit(os.system, "mkdir -p ~/.cache/fit; echo 1 > ~/.cache/fit/a").exception())
+    """
+    stranded, cached = run(text)[0].splitlines()
+    assert "results" in stranded and "project=True" not in stranded and cached == "None"
+
+
 def test_with_one_worker_a_call_sees_the_changes_of_the_one_before_it(has_own_path, run):
     text = """
         def double(digits):

@@ -1,6 +1,7 @@
 """`update=True`: a program goes on where it stopped, and never gets the result of something else."""
 
 import contextlib
+import fcntl
 import os
 import signal
 import subprocess
@@ -28,12 +29,12 @@ def options(tmp_path, monkeypatch):
 
 
 WAITING = """
-import mutirao, os, pathlib, time
+import fcntl, mutirao, pathlib
 def work(number, padding):
     with open("begun", "a") as file:
         file.write(str(number))
-    while number and not os.path.exists("go"):
-        time.sleep(0.02)
+    if number:
+        fcntl.flock(open("gate"), fcntl.LOCK_SH)
     return bytes([number]) + padding
 with mutirao.Executor(3, batch="waiting", update=True) as pool:
     results = pool.map(work, [0, 1, 1], [bytes(1 << 16)] * 3)
@@ -51,7 +52,8 @@ def test_calls_outlive_their_program_and_run_once(cluster, options, monkeypatch,
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     command = [sys.executable, "-c", f"import signal; signal.signal(2, signal.default_int_handler){WAITING}"]
     Path("begun").touch()
-    try:
+    with open("gate", "w") as gate:
+        fcntl.flock(gate, fcntl.LOCK_EX)
         first = subprocess.Popen(command)
         until("all have begun", lambda: len(Path("begun").read_text()) == 3 and Path("submitted").exists())
         first.send_signal(ending)
@@ -59,8 +61,6 @@ def test_calls_outlive_their_program_and_run_once(cluster, options, monkeypatch,
         Path("submitted").unlink()
         second = subprocess.Popen(command, stdout=subprocess.PIPE)
         until("the second run waits", Path("submitted").exists)
-    finally:
-        Path("go").touch()
     assert second.communicate()[0] == b"[0, 1, 1]\n"
     until("no private cluster runs", lambda: not any(map(is_locked, tmp_path.glob("mutirao/batches/*/keeper"))))
     assert subprocess.check_output(command) == b"[0, 1, 1]\n"

@@ -35,7 +35,7 @@ class Claim:
     # Whether that job was made for an earlier submission.
     is_taken_over: bool = False
     # Tells from the record of such a job why the call must run again.
-    check: Callable[[bytes], Verdict] | None = None
+    check: Callable[[str, bytes], Verdict] | None = None
     classes: tuple[object, ...] = ()
     is_replaced: bool = False
 

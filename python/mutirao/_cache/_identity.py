@@ -15,7 +15,6 @@ import ctypes
 import enum
 import functools
 import hashlib
-import heapq
 import io
 import marshal
 import mmap
@@ -25,8 +24,6 @@ import pickle
 import re
 import sys
 import weakref
-from collections.abc import Collection
-from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple, TypeVar
@@ -35,11 +32,8 @@ import cloudpickle
 
 from .._code import _edits, _kit, _sources
 from .._code._setup import Setup
-from .._files import _libraries
 from .._pickling import _pickler
 from .._pickling._shared import Shared
-from .._worker._workdir import is_within
-from ._journal import stamp_of
 
 _OF_CODE = ("name", "code", "consts", "names", "varnames", "freevars", "cellvars", "exceptiontable")
 _OF_SIGNATURE = ("argcount", "posonlyargcount", "kwonlyargcount")
@@ -56,26 +50,13 @@ _OF_PYDANTIC = ("__pydantic_setattr_handlers__", "__pydantic_parent_namespace__"
 # An address in the name by which a schema of pydantic refers to a type, as in `__main__.Config:94811270413344`.
 _ADDRESS = re.compile(r"(?:(?<=:)|(?<=:str-))\d{6,}")
 
-# The most file names in a request. With more, the stamps of those outside the project are part of the digest.
-_MAX_NAMED = 100
-
-# The most texts of a shared value that each of its calls lists.
-_MAX_SHARED_TEXTS = 10_000
-
 
 class Identity(NamedTuple):
     digest: str
-    # The existing files that the call names.
-    paths: list[str]
-    # Whether its code may use files without Python.
-    is_native: bool
     # The other digests under which earlier releases have stored the call.
     former: tuple[str, ...] = ()
     # The classes and type variables that travel by value. Calls with equal digests have them in the same order.
     classes: tuple[object, ...] = ()
-    # The texts in its code and arguments, and those among them that may be paths.
-    texts: Collection[str] = ()
-    places: Collection[str] = ()
     # Stands for the contents of its declared files, if `digest` does not.
     inputs: str = ""
 
@@ -120,8 +101,6 @@ class Digest(_pickler.Pickler):
         super().__init__(SimpleNamespace(write=write), protocol=5)
         self.modules: set[str] = set()
         self.words: set[str] = set()
-        self.texts: set[str] = set()
-        self.paths: set[str] = set()
         self.classes: list[object] = []
         self._depth = depth
         self._is_former = is_former
@@ -148,16 +127,6 @@ class Digest(_pickler.Pickler):
         self._is_revised = not self._is_former
         return self._is_revised
 
-    @functools.cached_property
-    def files(self) -> set[str]:
-        """A shared value may hold millions of texts, so they are tried only once."""
-        return set(filter(os.path.isfile, self.paths))
-
-    @functools.cached_property
-    def some_texts(self) -> set[str]:
-        """Those that may be paths come first."""
-        return set(heapq.nsmallest(_MAX_SHARED_TEXTS, self.texts, key=lambda text: (text not in self.paths, text)))
-
     def persistent_id(self, value: Any) -> object:
         kind = type(value)
         if kind is str:
@@ -168,7 +137,6 @@ class Digest(_pickler.Pickler):
                 self.words.add(value)
             if "$" in value or "%" in value:
                 self.words.update(re.findall(r"[$%]\{?(\w+)", value))
-            self._note_text(value)
             # A pickle would show which equal texts are the same object.
             return value.encode(errors="surrogatepass")
         if kind is not set and kind is not frozenset:
@@ -205,13 +173,6 @@ class Digest(_pickler.Pickler):
 
         return [[member for _, member in sorted(ranked, key=place)] for ranked in tied]
 
-    def _note_text(self, text: str) -> None:
-        """Keeps a text that may name a file of data, because compiled code is not observed outside the project."""
-        if len(text) < 4096:
-            self.texts.add(text)
-            if ("." in text or "/" in text) and text[-3:] != ".py":
-                self.paths.add(text)
-
     def _rank(self, member: object) -> str:
         if type(member) in (str, bytes, int, float):
             return repr(member)
@@ -222,8 +183,6 @@ class Digest(_pickler.Pickler):
             self.modules.add(value.__name__)
         else:
             self.modules.add(str(getattr(value if callable(value) else type(value), "__module__", None)))
-        if isinstance(value, Path):
-            self._note_text(str(value))
         try:
             description = self._describe(value)
         except (AttributeError, LookupError, TypeError, ValueError):
@@ -259,8 +218,6 @@ class Digest(_pickler.Pickler):
         if isinstance(inner := value._identity if isinstance(value, Shared) else value, Digest):
             self.modules |= inner.modules
             self.words |= inner.words
-            self.texts |= inner.some_texts
-            self.paths |= inner.files | (inner.some_texts & inner.paths)
             self.classes += inner.classes
             return "shared", inner.text if inner.text != inner.former and self._revises() else inner.former
         if isinstance(value, enum.Enum):
@@ -436,8 +393,6 @@ class Identities:
         own = Digest(call)
         reached: dict[str, str] = {}
         words: set[str] = set()
-        texts: set[str] = set()
-        paths: set[str] = set()
         waiting = [own, self._settings]
 
         def add_setup(name: str) -> None:
@@ -452,8 +407,6 @@ class Identities:
         while waiting:
             part = waiting.pop()
             words |= part.words
-            texts |= part.texts
-            paths |= part.paths
             if part.words & _kit.LOADERS and "*" not in reached:
                 waiting.append(self._importable())
                 reached["*"] = waiting[-1].text
@@ -468,17 +421,9 @@ class Identities:
         pairs = dict.fromkeys([(own.text, self._settings.text), (own.former, self._settings.former)])
         parts = sorted([*reached.items(), *((f"{name}=", changes.text) for name, changes in of_setup.items())])
         digests = [digest_of(repr((*pair, parts, variables, arguments))) for pair in pairs]
-        has_extension = any(path.endswith(tuple(EXTENSION_SUFFIXES)) for path in paths)
-        is_native = has_extension or any(map(_libraries.is_native, reached))
-        files = sorted(filter(os.path.isfile, paths))
-        if len(files) > _MAX_NAMED:
-            stamps = [stamp_of(path) for path in files if not is_within(os.path.abspath(path), os.getcwd())]
-            digests = [digest_of(repr((digest, stamps))) for digest in digests]
-            files = []
         pickled = [own, self._settings, *(of_setup[name] for name in sorted(of_setup))]
         classes = tuple(kind for part in pickled for kind in part.classes)
-        # The modules that a computed name could stand for are known only by their words.
-        return Identity(digests[0], files, is_native, tuple(digests[1:]), classes, texts | words, paths)
+        return Identity(digests[0], tuple(digests[1:]), classes)
 
     def _module(self, name: str) -> Digest:
         """The digest of a module at the top, with all below it. Comments do not count."""

@@ -1,113 +1,111 @@
 """With `update=True`: records which of its declared files a call has used, and tells whether one of those has changed.
 
 Each upload has a *manifest* with the content of every entry, which the run directory keeps. A use is an access of the
-kind "input", with the entry's name as its path, and one of these as its stamp:
+kind "input", with the entry's name as its path. Its stamp begins with one of these words:
 
-| use | what counts |
-|---|---|
-| content | any change of the entry |
-| exists | its appearance or removal |
-| written | a change of the entry that it has replaced |
-| match | the appearance or removal of a name that matches this pattern |
-| each | a change of a file that was in this directory |
-| tree | any change at or below it |
+| use | what counts | after the word |
+|---|---|---|
+| content | any change of the entry | what the call has made of it, if anything |
+| append | the same, unless the call is already merged | the size that the call has left |
+| list | the appearance or removal of a name in this directory | the names that the call has added or removed |
+| modules | the same, for a module that the process has imported or looked for | |
+| each | a change of a file that was in this directory | |
+| all | any change, except by the merges of the call's own run | |
 
-With "os-" before it, a use counts only for native calls. A worker that cannot watch its files reports "os-tree".
+The kind "own input" is for a use that does not count for later calls. A call that has appended to a file also names
+all else that it has written, in accesses of the kind "own output".
 """
 
 from __future__ import annotations
 
 import collections
 import contextlib
-import fnmatch
 import gzip
 import json
 import os
 import posixpath
-import sys
 import unicodedata
-from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
-from .._worker import _sandbox
+from .._files._contents import content_of
+from .._worker._observer import MISSING, Use
 from .._worker._workdir import is_within
-from ._journal import Access
-
-if TYPE_CHECKING:
-    from ._inotify import Opens
+from ._journal import Access, version_of
 
 # By name: "d" for a directory, "f" with a hash for a file, and "l" with the target for a link.
 Manifest = dict[str, str]
 
-# The entry for all datasets that are read in place.
+# The entry for all datasets that are read in place. It begins with "!" if the use of their files is not recorded.
 IN_PLACE = "/"
+
+EVERYTHING = Access("input", "", "all")
 
 # A process without a journal repeats its uses in each answer, so it names at most so many per directory, and in all.
 _MAX_IN_DIRECTORY = 100
 _MAX_USES = 1000
 
-# As in Linux, the most links in one path.
-_MAX_LINKS = 40
 
-_USES = {"exists": "exists", "name": "exists", "mention": "os-exists", "write": "written", "remove": "tree"}
+def state_of(path: str) -> str:
+    """It is equal for equal entries on two machines."""
+    version = version_of(path)
+    return content_of(path) or os.urandom(8).hex() if " " in version else version
 
 
 class Uses:
     """The side of a worker's process."""
 
     def __init__(self) -> None:
-        self._base = self._top = ""
-        self._seen: set[tuple[str, str]] = set()
-        self._reported: set[tuple[str, str]] = set()
+        self._reported: set[Access] = set()
         self._counts: collections.Counter[str] = collections.Counter()
-        self._opens: Opens | None = None
-        if sys.platform == "linux" and not _sandbox.IS_CONFINED:
-            with contextlib.suppress(ImportError, OSError):
-                from ._inotify import Opens
 
-                self._opens = Opens()
-
-    def begin(self, base: str, top: str, manifest: str) -> None:
-        """`base` has the entries of this manifest. `top` is the same, unless some are also beside `base`."""
-        self._base, self._top = base, top
-        if self._opens:
-            self._opens.begin(top, manifest)
-
-    def observe(self, action: str, path: str, has_worked: bool) -> None:
-        """Takes an action of `_tracing`, with an absolute path."""
-        if self._top and is_within(path, self._top) and "__pycache__" not in path:
-            self._seen.add((action if has_worked else "exists", path))
-
-    def end(self, has_programs: bool, has_journal: bool) -> list[Access]:
-        seen, self._seen = self._seen, set()
-        opened = self._opens.end() if self._opens else None
-        # Any import lists the search path, and `glob` wants only some names.
-        explained = {os.path.dirname(path) for action, path in seen if action == "match"}
-        explained.update(map(os.path.abspath, sys.path))
-        seen.update(use for use in opened or () if use[0] != "list" or use[1] not in explained)
-        uses = {("os-tree", "")} if opened is None else set()
-        for action, path in seen:
-            name = path[len(self._base) + 1 :].replace(os.sep, "/")
-            if not is_within(path, self._base):
-                uses.update([] if is_within(self._base, path) and action != "list" else [("tree", "")])
-            elif action in ("list", "match"):
-                uses.add(("match", posixpath.join(name, "*") if action == "list" else name))
-            elif action == "name" and has_programs:
-                uses.add(("tree", name))
-            elif _USES.get(action, "").removeprefix("os-") != "exists" or ("write", path) not in seen:
-                uses.add((_USES.get(action, "content"), name))
-        new = {use if has_journal else self._bounded(*use) for use in uses - self._reported}
+    def of_call(self, uses: list[Use], base: str, has_journal: bool) -> list[Access]:
+        """`uses` are in the job's directory. `base` has the entries of the manifest, which may also be beside it."""
+        found = set()
+        changed = collections.defaultdict(list)
+        for use in uses:
+            if use.is_changed and MISSING in (use.before, use.after):
+                changed[os.path.dirname(use.path)].append(os.path.basename(use.path))
+        has_appended = any(use.is_appended and use.is_changed for use in uses)
+        of_this_call = []
+        read = set()
+        for use in uses:
+            name = use.path[len(base) + 1 :].replace(os.sep, "/")
+            if not is_within(use.path, base):
+                found.update([] if is_within(base, use.path) and use.names is None else [EVERYTHING])
+                continue
+            if use.names is not None:
+                found.add(Access("input", name, f"list {'/'.join(sorted(changed[use.path]))}"))
+            if use.modules is not None:
+                found.add(Access("input", name, "modules"))
+            if use.is_appended and " " in use.after and not use.is_read and not use.is_written:
+                of_this_call.append(Access("own input", name, f"append {use.after.split()[0]}"))
+                continue
+            is_output = use.is_written or use.is_appended
+            # A file that the call has replaced by the same content is not among the job's outputs.
+            is_used = use.is_input or (is_output and use.before != MISSING)
+            left = state_of(use.path) if use.is_changed and (is_used or has_appended) else ""
+            if " " in use.before and not is_output:
+                read.add(name)
+            if use.is_input:
+                found.add(Access("input", name, f"content {left}"))
+            elif is_used:
+                of_this_call.append(Access("own input", name, f"content {left}"))
+            if left and has_appended:
+                of_this_call.append(Access("own output", name, left))
+        found -= self._reported
+        new = found if has_journal else {self._bounded(use, use.path in read) for use in found}
         self._reported |= new
-        return [Access("input", name, how) for how, name in new]
+        return [*new, *of_this_call]
 
-    def _bounded(self, how: str, name: str) -> tuple[str, str]:
-        directory = posixpath.dirname(name)
+    def _bounded(self, use: Access, is_read: bool) -> Access:
+        directory = posixpath.dirname(use.path)
         self._counts[directory] += 1
-        if how == "content" and self._counts[directory] > _MAX_IN_DIRECTORY:
-            how, name = "each", directory
-        self._counts[IN_PLACE] += (how, name) not in self._reported
-        self._reported.add((how, name))
-        return (how, name) if self._counts[IN_PLACE] <= _MAX_USES else ("os-tree" if "os-" in how else "tree", "")
+        if is_read and self._counts[directory] > _MAX_IN_DIRECTORY:
+            use = Access("input", directory, "each")
+        self._counts[IN_PLACE] += use not in self._reported
+        self._reported.add(use)
+        return use if self._counts[IN_PLACE] <= _MAX_USES else EVERYTHING
 
 
 def store(file: Path, manifest: Manifest, first: Manifest) -> None:
@@ -131,46 +129,33 @@ def _folded(name: str) -> str:
 
 
 class Changes:
-    """Those between two manifests. Each table maps folded names to real ones."""
+    """Those between two manifests."""
 
     def __init__(self, before: Manifest, now: Manifest) -> None:
         names = sorted({name for name, _ in before.items() ^ now.items()})
         self.has_in_place = IN_PLACE in names
-        self._changed = {_folded(name): name for name in names if name != IN_PLACE}
-        self._replaced = {folded: name for folded, name in self._changed.items() if name in before}
-        self.appeared = {key: name for key, name in self._changed.items() if (name in before) != (name in now)}
-        self._directories = {name for name in self.appeared.values() if "d" in (before.get(name), now.get(name))}
-        self._links = {_folded(name): _folded(it[1:]) for name, it in before.items() if it[0] == "l"}
-        # A worker does not see which target a link has had, so this counts for all calls.
-        self.link = next((name for name in names if "l" in (before.get(name, "")[:1], now.get(name, "")[:1])), None)
+        self.has_unrecorded = self.has_in_place and "!" in before.get(IN_PLACE, "")[:1] + now.get(IN_PLACE, "")[:1]
+        self._names = [name for name in names if name != IN_PLACE]
+        # By the folded name of the entry, and of its directory.
+        self._changed: dict[str, list[str]] = collections.defaultdict(list)
+        self._replaced: dict[str, list[str]] = collections.defaultdict(list)
+        self._appeared: dict[str, list[str]] = collections.defaultdict(list)
+        for name in self._names:
+            self._changed[_folded(name)].append(name)
+            if name in before:
+                self._replaced[_folded(posixpath.dirname(name))].append(name)
+            if (name in before) != (name in now):
+                self._appeared[_folded(posixpath.dirname(name))].append(name)
 
-    def _resolved(self, name: str) -> str:
-        for _ in range(_MAX_LINKS if self._links else 0):
-            places = (name, *map(str, PurePosixPath(name).parents))
-            if (link := next(filter(self._links.__contains__, places), None)) is None:
-                break
-            name = posixpath.normpath(posixpath.join(posixpath.dirname(link), self._links[link]) + name[len(link) :])
-        return "" if name == "." else name
-
-    def affecting(self, use: Access, is_native: bool) -> str | None:
-        """A changed entry that counts for this use."""
-        name, how = self._resolved(_folded(use.path)), use.stamp.removeprefix("os-") if is_native else use.stamp
-        above = list(map(str, PurePosixPath(name).parents))
-        if how.startswith("os-"):
-            return None
-        if how == "tree" and any(f"{link}/".startswith(posixpath.join(name, "")) for link in self._links):
-            name = ""
-        hits = [self._replaced.get(directory) for directory in above]
-        directory, pattern = posixpath.split(name)
-        if how == "tree":
-            hits += (real for key, real in self._changed.items() if f"{key}/".startswith(posixpath.join(name, "")))
+    def affecting(self, use: Access) -> Iterator[str]:
+        """The changed entries that may count for this use."""
+        how, _, own = use.stamp.partition(" ")
+        name = _folded(use.path)
+        if how == "all":
+            yield from self._names
         elif how == "each":
-            hits += (real for key, real in self._replaced.items() if posixpath.dirname(key) == name)
-        elif how == "match":
-            inside = [(key, real) for key, real in self.appeared.items() if posixpath.dirname(key) == directory]
-            hits += (real for key, real in inside if fnmatch.fnmatch(posixpath.basename(key), pattern))
-            # It may lead to a match.
-            hits += (real for _, real in inside if real in self._directories)
+            yield from self._replaced.get(name, ())
+        elif how in ("list", "modules"):
+            yield from (it for it in self._appeared.get(name, ()) if posixpath.basename(it) not in own.split("/"))
         else:
-            hits.append({"content": self._changed, "exists": self.appeared, "written": self._replaced}[how].get(name))
-        return next(filter(None, hits), None)
+            yield from self._changed.get(name, ())

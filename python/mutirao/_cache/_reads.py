@@ -3,76 +3,63 @@
 A process can keep anything in memory, so whatever it has read counts for all its later calls. These accesses go to its
 journal, and a call's record says how many of them apply. If the journal cannot be written, the record holds them.
 
+A path in a private home begins with `~`.
+
 | kind of access | meaning |
 |---|---|
-| read, test, list, link, write, append | Python's file functions have done this, anywhere |
-| match | `glob` has listed a directory for this pattern |
-| name, mention | the call or one of its commands names the path; its code or a library has built it |
-| folder, pattern | it names a folder outside the project, which is watched; or one that cannot be, or a pattern |
-| os-read, os-list, os-write | some process has done this in a watched directory during a call |
-| made | like os-write, with the time at which that call began |
-| content, volatile | a stamp and the file's hash; with the second, an equal stamp proves nothing |
-| watched, lost | the directory of the project is observed; events were dropped |
+| read, list | the observer has seen this version of the path, or these names in it |
+| modules | the directory was searched for an import, and had these modules |
+| missed | a worker without the caller's directory has not found the path; the stamp has the nearest directory's mark |
+| write, append | the call has left this version; it does not count for later calls |
+| edit | the same for a path that the call has also used, which does |
+| content, volatile | a version and the file's hash; with the second, an equal version proves nothing |
 | code, import, package | an own module was loaded; a top-level one was loaded or looked for; the hash of its files |
-| input | one of its declared files was used; see `_inputs` |
-| variable | an environment variable was looked up; only in records of releases up to 0.7.0 |
-| child, helper | the process has started a program; it has forked, or run a query such as `uname` |
-| native | it has loaded a library that looks for files without Python |
+| child | the process has started another, which may have used any "package", or also any own "module" |
+| input, own input, own output | one of its declared files was used; see `_inputs` |
 """
 
 from __future__ import annotations
 
 import collections
 import contextlib
-import glob
+import importlib.metadata
+import json
 import os
 import re
 import sys
-import tempfile
 import time
-from collections.abc import Collection
-from typing import TYPE_CHECKING, Any
+from importlib.machinery import PathFinder
 
 from .._code import _sources
-from .._files import _contents, _disks, _libraries
-from .._files._guesses import is_pattern
-from .._worker import _sandbox, _tracing, _workdir
+from .._files import _contents
+from .._worker import _sandbox, _workdir
 from .._worker._imports import Caller
-from ._inputs import Uses
+from .._worker._observer import DIRECTORY, MISSING, Use
+from .._worker._workdir import Place, is_within
+from ._inputs import EVERYTHING, Uses
 from ._journal import (
-    ANY_FILE,
-    GIT_HEAD,
-    MISSING,
     UNSTABLE,
     Access,
-    Project,
     append,
-    existence_in,
-    git_head_of,
-    is_too_general,
-    read_journal,
-    stamp_of,
+    digest_of_names,
+    modules_in,
     stamp_of_code,
     stamp_of_package,
+    version_of,
 )
 
-if TYPE_CHECKING:
-    from .._files._root import View
-    from ._inotify import Watcher
+if sys.platform != "win32":
+    import resource
 
-FORMAT = 2
-OUTPUTS = ("write", "append", "os-write")
+FORMAT = 3
+OUTPUTS = ("write", "append", "edit")
 CONTENTS = ("content", "volatile")
-_OF_FILES = ("os-read", "os-write")
+
+# These do not count for the later calls of a process.
+OF_ONE_CALL = ("write", "append", "own input", "own output")
 
 # The most accesses in a record. A call with more is not reused.
 _MAX_INLINE = 2000
-
-# These describe the process, not a file.
-FACTS = ("import", "variable", "child", "helper", "native", "folder", "lost")
-
-# After so many mentions of paths in one directory, that directory stands for further ones.
-_MAX_MENTIONS = 200
 
 # A process hashes at most so many bytes, except those of volatile files. Other files count by their timestamps.
 _HASH_BUDGET = 1 << 30
@@ -80,348 +67,234 @@ _HASH_BUDGET = 1 << 30
 # The largest other file that is hashed, in bytes. Git hosts accept no larger ones.
 _MAX_HASHED = 100 << 20
 
-_NO_DATA = re.compile(r"/(proc|sys|dev(?!/shm/)|run(?!/media/))(/|$)")
-
-# These hold only what compilers have derived from the call's code.
-_COMPILER_CACHES = re.compile(r"__pycache__|/(torchinductor_[^/]*|\.triton)(/|$)")
+# These hold only what compilers have derived from the call's code, or what processes share while they run.
+_DERIVED = re.compile(r"__pycache__|/(torchinductor_[^/]*|\.triton|pymp-[^/]*)(/|$)|^/dev/shm/(sem\.|psm_)")
 
 
 class Reads:
-    """Watches the calls of a worker's process."""
+    """It is also the last finder of modules, which hears of those that are missing."""
 
-    def __init__(self, caller: Caller) -> None:
+    def __init__(self, caller: Caller, place: Place) -> None:
         self._caller = caller
-        self._private = [os.environ["SETUP_DIR"], os.environ["RESIDENT_DIR"], os.path.join(sys.prefix, "lib")]
-        self._private += caller.conda
-        self._inputs: list[str] = []
-        self._uses: Uses | None = None
-        self._manifest = ""
-        self._project = Project([], [], "")
-        self._run = self._journal = ""
-        self._sees_project = False
-        self._watchers: dict[str, Watcher] = {}
+        self._place = place
+        self._own = [os.path.realpath(os.environ[name]) for name in ("SETUP_DIR", "RESIDENT_DIR")]
+        self._own += map(os.path.realpath, [os.path.join(sys.prefix, "lib"), *caller.conda])
+        # A private home stands for the caller's.
+        self._home = os.path.expanduser("~") if place.has_private_home else ""
+        self._uses = Uses()
+        self._run = self._journal = self._manifest = ""
+        self._can_append = False
         self._modules = set(sys.modules)
-        self._seen: dict[tuple[str, str], str] = {}
+        self._missing_modules: set[str] = set()
+        # The time of each directory of the search path when it was last listed, and what is not yet recorded of that.
+        self._searched: dict[str, int] = {}
+        self._search_path: list[Access] = []
         self._known: dict[tuple[str, str, str], Access] = {}
         self._unwritten: list[Access] = []
         self._written = 0
         self._started_at = time.time()
-        # The folders and patterns that are taken care of, and the versions of files whose hash is known.
-        self._places: set[str] = set()
-        self._mentions: collections.Counter[str] = collections.Counter()
+        self._children = _work_of_children()
+        # The files that were left open for writing, as a log is, and the versions of files whose hash is known.
+        self._open: dict[str, str] = {}
         self._hashed: set[tuple[str, str]] = set()
         self._hashed_bytes = 0
-        self._contents: list[Access] = []
-        # Forked processes, such as data loaders, report through this journal.
-        self._journal_of_forks = os.path.join(os.environ["RESIDENT_DIR"], "forks.journal")
-        self._read_from_forks = 0
-        self._is_fork = False
-        if hasattr(os, "register_at_fork"):
-            os.register_at_fork(before=self._hear_forks, after_in_child=self._become_fork)
-        _tracing.install(self._observe, with_all_reads=True)
-        _tracing.watch_paths(self._observe)
+        self._has_forked = False
+        sys.meta_path.append(self)
+        if sys.platform != "win32":
+            os.register_at_fork(after_in_parent=lambda: setattr(self, "_has_forked", True))
 
-    def begin(self, project: Project, named: Collection[str], inputs: str | None, view: View | None) -> None:
-        """Call it in the directory of the call, with the files that the call names."""
-        self._inputs = [inputs] if inputs else []
-        self._manifest = project.inputs
-        if project.inputs:
-            top = view.path if view else os.getcwd()
-            self._uses = self._uses or Uses()
-            self._uses.begin(os.getcwd() if view and view.declared_in else top, top, project.inputs)
-        if self._run != os.path.basename(project.run_directory):
-            self._enter(project)
-        for watcher in self._watchers.values():
-            self._keep([access for access in watcher.report(begins_call=True) if not access.path.endswith(GIT_HEAD)])
-        for path in named:
-            self._observe("name", path, True)
-        for path in project.named:
-            if self._counts(path) and not _sandbox.IS_CONFINED:
-                # It may be the start of a name.
-                self._cover(path if is_pattern(path) or os.path.exists(path) else os.path.dirname(path))
-                self._observe("mention", path, True)
+    def find_spec(self, name: str, path: object = None, target: object = None) -> None:
+        self._missing_modules.add(name.partition(".")[0])
 
-    def _enter(self, project: Project) -> None:
-        self._run = os.path.basename(project.run_directory)
-        # A confined process would be blamed for a look at any other directory of the caller.
-        self._sees_project = bool(_disks.mark_of(project.directory))
-        journal = os.path.join(project.run_directory, f"{os.urandom(8).hex()}.journal")
-        self._journal = journal if not _sandbox.IS_CONFINED and append(journal, []) else ""
-        self._project = project if self._journal else project._replace(run_directory="")
-        self._unwritten = list(self._known.values())
-        self._written = 0
-        if self._journal and self._sees_project:
-            self._watcher(project)
+    def begin(self, run_directory: str, manifest: str) -> None:
+        """`manifest` names that of the call's declared files, if it has any."""
+        self._manifest = manifest
+        if self._run != os.path.basename(run_directory):
+            self._run = os.path.basename(run_directory)
+            journal = os.path.join(run_directory, f"{os.urandom(8).hex()}.journal")
+            self._can_append = not _sandbox.IS_CONFINED and append(journal, [])
+            self._journal = journal if self._can_append else ""
+            self._unwritten = list(self._known.values())
+            self._written = 0
+        for entry in [entry for entry in sys.path if isinstance(entry, str) and not _sources.is_installed(entry)]:
+            with contextlib.suppress(OSError):
+                self._search(entry)
 
-    def _watcher(self, project: Project) -> Watcher | None:
-        """That of this run. If there is none yet, it is made for this project."""
-        if sys.platform == "linux" and self._run not in self._watchers and not self._is_fork:
-            with contextlib.suppress(ImportError, OSError):
-                from ._inotify import Watcher
-
-                self._watchers[self._run] = Watcher(project)
-        return self._watchers.get(self._run)
-
-    def _become_fork(self) -> None:
-        if not self._is_fork:
-            sys.addaudithook(self._audit_fork)
-        self._is_fork = True
-
-    def _audit_fork(self, event: str, args: tuple[Any, ...]) -> None:
-        """The parent never sees the modules that a fork loads."""
-        if event == "import":
-            self._observe("import", args[0], True)
-        elif event == "exec" and os.path.isabs(file := getattr(args[0], "co_filename", "")):
-            self._observe("read", file, True)
-
-    def _hear_forks(self) -> None:
-        if not self._is_fork:
-            accesses, self._read_from_forks = read_journal(self._journal_of_forks, self._read_from_forks)
-            for kind, path, stamp, _ in accesses:
-                if self._lacks_stamp(kind, path):
-                    self._seen[kind, path] = stamp
-
-    def _lacks_stamp(self, kind: str, path: str) -> bool:
-        """A file may be edited during the call, so its first stamp counts. A call may also wait for it to appear."""
-        return self._seen.get((kind, path), MISSING) in (MISSING, ANY_FILE)
-
-    def _see(self, kind: str, path: str, stamp: str = "") -> None:
-        if self._is_fork and self._seen.get((kind, path)) != stamp:
-            append(self._journal_of_forks, [Access(kind, path, stamp)])
-        self._seen[kind, path] = stamp
-
-    def _observe(self, action: _tracing.Action, path: str, has_worked: bool) -> None:
-        if action in FACTS:
-            return self._see(action, path.partition(".")[0] if action == "import" else path)
-        if self._uses:
-            self._uses.observe(action, _absolute(path), has_worked)
-        if action == "mention":
-            directory = path.rpartition(os.sep)[0]
-            self._mentions[directory] += 1
-            if self._mentions[directory] > _MAX_MENTIONS:
-                return
-            path = directory if self._mentions[directory] == _MAX_MENTIONS else path
-        path = _absolute(path)
-        if not self._counts(path) or (action in ("name", "mention") and _sandbox.IS_CONFINED):
+    def _search(self, entry: str) -> None:
+        """Makes the importer list a directory now. Any listing during the call is then that of its own code."""
+        directory = os.path.realpath(entry)
+        changed = os.stat(directory).st_mtime_ns
+        if self._searched.get(directory) == changed:
             return
-        kind = {"remove": "write", "exists": "test"}.get(action, action)
-        if kind in OUTPUTS and has_worked:
-            self._see(kind, path)
-        elif kind in OUTPUTS:
-            self._see("test", os.path.dirname(path), stamp_of(os.path.dirname(path)))
-        elif kind == "mention" and not self._project.contains(path) and _is_of_tools(path):
-            return
-        elif self._lacks_stamp(kind, path) and (kind == "list" or ("write", path) not in self._seen):
-            stamp = self._project.stamp(kind, path)
-            if kind in ("name", "mention"):
-                self._cover(path)
-            # A watcher sees whether a mentioned file is really read.
-            is_shallow = action == "exists" or (kind == "mention" and self._is_watched(os.path.dirname(path)))
-            self._see(kind, path, existence_in(stamp) if is_shallow else stamp)
-            is_unhashed = kind == "read" and " " in stamp and (path, stamp) not in self._hashed
-            if is_unhashed and not self._is_fork and _contents.may_change_unseen(path):
-                self._hash(path, stamp)
+        self._searched[directory] = changed
+        if name := self._name_of(directory):
+            self._search_path.append(Access("input", name[1:], "modules"))
+        elif self._counts(directory, [*self._own, self._place.top]):
+            self._search_path.append(Access("modules", directory, "/".join(modules_in(directory))))
+        PathFinder.find_spec("-", [entry])
+        list(importlib.metadata.distributions(name="-", path=[entry]))
 
-    def _is_watched(self, directory: str) -> bool:
-        return any(watcher.covers(directory) for watcher in self._watchers.values())
+    def _name_of(self, path: str) -> str:
+        """That of a declared file, after a slash. It is empty for any other."""
+        base = self._place.base
+        return (path[len(base) :].replace(os.sep, "/") or "/") if base and is_within(path, base) else ""
 
-    def _cover(self, place: str) -> None:
-        """Makes what compiled code may read in a folder or through a pattern count, if that is outside the project."""
-        if place in self._places or self._project.contains(place) or _workdir.is_of_machine(place):
-            return
-        if os.path.isdir(place):
-            self._places.add(place)
-            # Programs name the folders above them in order to reach something else, and other programs work there.
-            is_above = any(_workdir.is_within(below, place) for below in (self._project.directory, sys.prefix))
-            if is_above or is_too_general(place) or self._is_watched(place):
-                return
-            watcher = None if self._is_fork else self._watcher(self._project._replace(roots=[]))
-            if watcher and watcher.add(place):
-                return self._see("folder", place)
-            place = os.path.join(glob.escape(place), "**")
-        elif not is_pattern(place) or is_pattern(place.split(os.sep)[1]):
-            return
-        self._places.add(place)
-        self._see("pattern", place, self._project.stamp("pattern", place))
+    def end(self, uses: list[Use], is_observed: bool, arguments: list[str]) -> bytes:
+        """Returns the record for the answer of the call. The directories of `arguments` have its pickles."""
+        own = [*self._own, *map(os.path.realpath, filter(None, [*arguments, self._caller.directory]))]
+        top, base = self._place.top, self._place.base
+        uses = [use for use in uses if not _DERIVED.search(use.path)]
+        found, loaded = self._new_modules()
+        found += self._search_path
+        self._search_path = []
+        has_child = _work_of_children() != self._children or _has_child()
+        found += [Access("child", "package")] if has_child else []
+        if self._has_forked or (has_child and any(use.modules is not None for use in uses)):
+            found.append(Access("child", "module"))
+        inside = [use for use in uses if top and is_within(use.path, top)]
+        if not is_observed:
+            found.append(EVERYTHING)
+        elif top:
+            found += self._uses.of_call(inside, base, bool(self._journal))
+        # Comments in a module do not count.
+        explained = set() if has_child else {os.path.realpath(path) for path in loaded}
+        outside = [use for use in uses if use.path not in explained and self._counts(use.path, [*own, top])]
+        for access in self._of_files(outside) if is_observed else ():
+            if not self._home or not is_within(access.path, self._home):
+                found.append(access)
+            elif access.kind == "read" and " " in access.stamp or access.kind in CONTENTS:
+                # The settings files of the caller are the only ones that a private home starts with.
+                found.append(access._replace(path="~" + access.path.removeprefix(self._home)))
+        return self._record(found, is_observed or bool(top))
 
-    def _hash(self, path: str, stamp: str) -> None:
-        """Notes the content of a file that was read, if it is still the version with this stamp."""
-        if (path, stamp) in self._hashed or stamp_of(path) != stamp or _sources.is_installed(path):
-            return
-        size = int(stamp.split()[0])
+    def _counts(self, path: str, own: list[str]) -> bool:
+        if any(place and is_within(path, place) for place in own) or _sources.is_installed(path):
+            return False
+        if is_within(path, self._place.of_worker) and not is_within(path, self._home or os.devnull):
+            return False
+        return self._caller.is_same_account or not _workdir.is_of_machine(path) or self._place.is_callers(path)
+
+    def _of_files(self, uses: list[Use]) -> list[Access]:
+        found = []
+        changed = collections.defaultdict(list)
+        for use in uses:
+            if use.is_changed and MISSING in (use.before, use.after):
+                changed[os.path.dirname(use.path)].append(os.path.basename(use.path))
+        for use in uses:
+            if use.names is not None and use.after != MISSING:
+                found.append(Access("list", use.path, str(use.names ^ digest_of_names(changed[use.path]))))
+            if use.modules is not None:
+                modules = modules_in(use.path)
+                now = digest_of_names(modules)
+                is_same = use.modules in (now, now ^ digest_of_names(set(modules).intersection(changed[use.path])))
+                found.append(Access("modules", use.path, "/".join(modules) if is_same else UNSTABLE))
+            if use.is_changed or (use.is_appended and not use.is_read):
+                found += self._of_output(use)
+            elif use.is_input or use.is_written:
+                found += self._of_input(use)
+        return found + self._of_open_files(found)
+
+    def _of_output(self, use: Use) -> list[Access]:
+        is_scratch = _workdir.is_of_machine(use.path) or use.after == DIRECTORY and _workdir.is_temporary(use.path)
+        if is_scratch and not self._place.is_callers(use.path):
+            # Libraries make these again when they are gone, as after a reboot.
+            return []
+        kind = "append" if use.is_appended and not use.is_written else "write"
+        has_read = use.is_read and use.before != MISSING
+        return [Access("edit" if has_read else kind, use.path, use.after, time.time())]
+
+    def _of_input(self, use: Use) -> list[Access]:
+        if use.before in (MISSING, "denied") and not self._place.is_home:
+            above = None if _sandbox.IS_CONFINED else _workdir.nearest_directory(use.path)
+            return [Access("missed", use.path, json.dumps(above))] if above else []
+        if " " not in use.before:
+            return [Access("read", use.path, use.before)]
+        # Some file systems count whole seconds, so a second edit within that time would not change the version.
+        is_racy = use.before.endswith("0" * 9) and int(use.before.split()[-1]) / 1e9 > time.time() - 2
+        read = Access("read", use.path, UNSTABLE if is_racy else use.before)
+        return [read, *self._hash(use.path, use.before)] if use.is_read else [read]
+
+    def _of_open_files(self, found: list[Access]) -> list[Access]:
+        """The observer sees a file only when it is opened."""
+        now = {access.path: access.kind for access in found if access.kind in OUTPUTS}
+        earlier = [(path, kind) for path, kind in self._open.items() if path not in now]
+        if now or earlier:
+            paths = {os.path.realpath(f"/proc/self/fd/{name}") for name in os.listdir("/proc/self/fd")}
+            self._open = {path: kind for path, kind in (*earlier, *now.items()) if path in paths}
+        return [Access(kind, path, version_of(path), time.time()) for path, kind in earlier]
+
+    def _hash(self, path: str, version: str) -> list[Access]:
+        """The content of a file that was read, if it still has this version."""
+        if (path, version) in self._hashed or version_of(path) != version:
+            return []
+        size = int(version.split()[0])
         is_volatile = _contents.may_change_unseen(path)
         if not is_volatile or size > _contents.MAX_REHASHED:
-            self._hashed.add((path, stamp))
+            self._hashed.add((path, version))
         if is_volatile or (size <= _MAX_HASHED and self._hashed_bytes < _HASH_BUDGET):
             self._hashed_bytes += size
-            if (content := _contents.content_of(path)) and stamp_of(path) == stamp:
-                self._contents.append(Access(CONTENTS[is_volatile], path, f"{stamp} {content}"))
+            if (content := _contents.content_of(path)) and version_of(path) == version:
+                return [Access(CONTENTS[is_volatile], path, f"{version} {content}")]
+        return []
 
-    def _counts(self, path: str) -> bool:
-        if any(_workdir.is_within(path, place) for place in self._private + self._inputs):
-            return False
-        if _COMPILER_CACHES.search(path):
-            return False
-        is_of_machine = _NO_DATA.match(path) if self._caller.is_here else _workdir.is_of_machine(path)
-        if not self._caller.is_same_account and _workdir.is_within(path, os.path.expanduser("~/.cache")):
-            is_of_machine = True
-        return not _sources.is_installed(path) and (self._project.contains(path) or not is_of_machine)
-
-    def _keep(self, accesses: list[Access]) -> None:
-        for access in accesses:
-            if access[:3] not in self._known:
-                self._known[access[:3]] = access
-                self._unwritten.append(access._replace(stamp=UNSTABLE) if _is_racy(access) else access)
-
-    def _new_modules(self) -> list[Access]:
+    def _new_modules(self) -> tuple[list[Access], list[str]]:
+        """The observer leaves out installed packages. It also returns the files of the own modules."""
         names = sys.modules.copy().keys() - self._modules
         self._modules |= names
-        found = [Access("native", name) for name in _libraries.backends_among(names, with_audited=True)]
+        missing, self._missing_modules = self._missing_modules, set()
+        found = [Access("import", name) for name in missing | {name.partition(".")[0] for name in names}]
+        loaded = []
         own = _sources.loaded() if names else {}
         for name in names:
             file = str(_sources.globals_of(name).get("__file__") or "")
             if source := own.get(name, ("", None))[1]:
                 # A module that has travelled may run from a copy.
                 path = self._caller._about["modules"].get(name, ("", os.path.abspath(file)))[1]
-                if self._uses:
-                    self._uses.observe("read", os.path.abspath(file), True)
-                if self._counts(path):
+                loaded.append(path)
+                if declared := self._name_of(os.path.realpath(file)):
+                    found.append(Access("input", declared[1:], "content "))
+                elif self._counts(path, [*self._own, self._place.top]):
                     found.append(Access("code", path, stamp_of_code(path, source.text)))
-            elif file and name.partition(".")[0] not in _sources.LIBRARIES:
-                found.append(Access("import", name.partition(".")[0]))
-                self._observe("read", file, True)
+            elif file and "." not in name and name not in _sources.LIBRARIES:
                 place = os.path.dirname(file) if os.path.basename(file).startswith("__init__.") else file
-                if "." not in name and self._is_callers_package(place):
+                if os.path.dirname(place).endswith("-packages") and os.path.dirname(place) in self._caller.shared:
                     found.append(Access("package", place, stamp_of_package(place, self._started_at)))
-        return found
+        return found, loaded
 
-    def _is_callers_package(self, place: str) -> bool:
-        return os.path.dirname(place).endswith("-packages") and os.path.dirname(place) in self._caller.shared
-
-    def _of_python(self) -> list[Access]:
-        for file in list(_tracing.writers):
-            # An earlier call may have opened it. Its name may be a descriptor.
-            with contextlib.suppress(AttributeError, OSError, TypeError, ValueError):
-                if not file.closed:
-                    self._observe("append" if "a" in file.mode else "write", os.fsdecode(file.name), True)
-        self._hear_forks()
-        seen, self._seen = self._seen, {}
-        found = []
-        for (kind, path), stamp in list(seen.items()):
-            if kind in FACTS:
-                found.append(Access(kind, path, "", self._started_at if kind == "folder" else 0))
-                continue
-            now = self._project.stamp(kind, path) if kind in ("match", "pattern", "link") else stamp_of(path)
-            if kind == "mention" and (("read", path) in seen or (MISSING in (stamp, now) and stamp != now)):
-                # Python has opened it, or the call has made or removed it.
-                continue
-            is_outside = not self._project.contains(path)
-            if is_outside and now == MISSING != stamp and (kind in OUTPUTS or _is_temporary(path)):
-                continue
-            is_scratch = kind != "list" and _is_temporary(path) and os.path.isdir(path)
-            if is_outside and (is_scratch or (kind in OUTPUTS and _workdir.is_of_machine(path))):
-                # Libraries make their caches again when these are gone, as after a reboot.
-                continue
-            is_output = ("write", path) in seen or ("append", path) in seen
-            if kind in OUTPUTS:
-                found.append(Access(kind, path, now, time.time()))
-            elif kind == "name" and is_outside and stamp == MISSING != now:
-                found.append(Access("write", path, now, time.time()))
-            # A path that the call also writes is a dependency only if the call has read content that was there before,
-            # or has listed it and it still exists. Merely testing whether its own output exists does not count.
-            elif not is_output or (kind == "read" and stamp != MISSING) or (kind == "list" and now != MISSING):
-                found.append(Access(kind, path, stamp, time.time()))
-        return found
-
-    def _shallow(self, access: Access) -> Access:
-        is_watched = self._is_watched(os.path.dirname(access.path))
-        return access._replace(stamp=existence_in(access.stamp)) if is_watched else access
-
-    def _is_irrelevant(self, access: Access) -> bool:
-        """Other programs write to the folders outside the project too, and calls remove their temporary ones."""
-        if not access.path or self._project.contains(access.path):
-            return False
-        return access.kind == "os-write" or (_is_temporary(access.path) and not os.path.lexists(access.path))
-
-    def end(self) -> bytes:
-        """Returns the record for the answer of the call."""
-        found = self._new_modules() + self._of_python()
-        explained = {access.path for access in found if access.kind in ("code", "write", "append")}
-        named = {access.path for access in found if access.kind == "name"} - explained
-        has_programs = any(access.kind == "child" or access[:2] == ("helper", "query") for access in found)
-        # A listing needs no other explanation, unless compiled code or a command may have got that directory.
-        globbed = {os.path.dirname(access.path) for access in found if access.kind == "match" and not has_programs}
-        globbed -= {access.path for access in found if access.kind == "mention"}
-        for watcher in self._watchers.values():
-            for access in watcher.report(begins_call=False):
-                if access.path.endswith(GIT_HEAD):
-                    # Without a child process, it was an editor or a shell prompt.
-                    found += _state_of_git(access.path) if has_programs else []
-                elif self._is_irrelevant(access) or (access.kind == "os-list" and access.path in globbed):
-                    continue
-                elif access.kind == "os-write" and access.path in named:
-                    found.append(access._replace(kind="write"))
-                elif access.path not in explained or access.kind not in _OF_FILES or access.stamp == UNSTABLE:
-                    found.append(access)
-        if self._uses:
-            found += self._uses.end(any(access.kind == "child" for access in found), bool(self._journal))
-        hashed = {access.path for access in self._contents}
-        for path, stamp in {access[1:3] for access in found if access.kind in ("read", "os-read")}:
-            if " " in stamp and path not in hashed:
-                self._hash(path, stamp)
-        found += self._contents
-        self._contents = []
-        outputs = [access for access in found if access.kind in OUTPUTS]
-        if not has_programs:
-            # As with a mention, a watcher has seen whether the file was read.
-            found = [self._shallow(access) if access.kind == "name" else access for access in found]
-        self._keep([access for access in found if access.kind not in OUTPUTS])
-        if self._journal and self._project.run_directory and (self._unwritten or outputs):
-            if append(self._journal, self._unwritten + outputs):
-                self._written += len(self._unwritten) + len(outputs)
+    def _record(self, found: list[Access], can_be_checked: bool) -> bytes:
+        of_call = [access for access in found if access.kind in OF_ONE_CALL]
+        for access in found:
+            if access.kind not in OF_ONE_CALL and access[:3] not in self._known:
+                self._known[access[:3]] = access
+                self._unwritten.append(access)
+        new = self._unwritten + [access for access in of_call if access.kind in OUTPUTS]
+        if self._can_append and new:
+            # After a failure the journal may end in half a line, so nothing more is added.
+            self._can_append = append(self._journal, new)
+            if self._can_append:
+                self._written += len(new)
                 self._unwritten.clear()
-                products = (Access("python", access.path) for access in outputs if access.kind != "os-write")
-                append(os.path.join(self._project.run_directory, "products"), products)
-            else:
-                # The journal may end in half a line, so nothing more is added.
-                self._project = self._project._replace(run_directory="")
-        count = sum(access.kind not in (*CONTENTS, "mention", "input") for access in self._unwritten)
+        count = sum(access.kind not in (*CONTENTS, "import", "input") for access in self._unwritten)
         record = {
             "format": FORMAT,
             "run": self._run,
             "journal": [os.path.basename(self._journal), self._written],
-            "accesses": self._unwritten + outputs if count <= _MAX_INLINE else None,
+            "accesses": self._unwritten + of_call if count <= _MAX_INLINE else None,
             "inputs": self._manifest,
-            "is_here": self._caller.is_same_account,
-            "sees_project": self._sees_project,
+            "is_here": self._caller.is_same_account and self._place.is_home,
+            "can_be_checked": can_be_checked,
         }
         return _workdir.encode(record)
 
 
-def _absolute(path: str) -> str:
-    """Links stay in it, because they may be moved. `abspath` alone would take `link/..` for the link's directory."""
-    plain = os.path.abspath(path)
-    if os.pardir in path and os.path.realpath(path) != os.path.realpath(plain):
-        return os.path.join(os.getcwd(), path)
-    return plain
+def _work_of_children() -> int:
+    """It grows whenever a child process has ended."""
+    return resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt if sys.platform != "win32" else 0
 
 
-def _is_of_tools(path: str) -> bool:
-    """Libraries build many such paths, for their settings and caches."""
-    return _workdir.is_of_machine(path) or os.sep + "." in path or _workdir.is_within(path, sys.base_prefix)
-
-
-def _state_of_git(head: str) -> list[Access]:
-    """A commit or a checkout changes one of these files."""
-    head = os.path.normpath(git_head_of(head.removesuffix(GIT_HEAD)))
-    return [Access("read", path, stamp_of(path)) for path in (head, os.path.join(os.path.dirname(head), "logs/HEAD"))]
-
-
-def _is_racy(access: Access) -> bool:
-    """Some file systems count whole seconds, so a second edit within that time would not change the stamp."""
-    is_coarse = access.kind in ("read", "os-read") and " " in access.stamp and access.stamp.endswith("0" * 9)
-    return is_coarse and int(access.stamp.split()[-1]) / 1e9 > access.time - 2
-
-
-def _is_temporary(path: str) -> bool:
-    return _workdir.is_within(path, tempfile.gettempdir()) or path.startswith("/dev/shm/")
+def _has_child() -> bool:
+    with contextlib.suppress(ChildProcessError):
+        if sys.platform == "linux":
+            os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        return True
+    return False

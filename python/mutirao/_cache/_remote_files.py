@@ -15,8 +15,9 @@ from .._files._contents import content_of
 from .._files._missing import some_of, with_resident
 from .._pickling import _data
 from .._pickling._answers import unpack
+from .._worker._observer import MISSING
 from .._worker._workdir import NotAtHome
-from ._journal import MISSING, Project
+from ._journal import stamp_of
 
 # The check needs the call's kind of worker, but none of its resources.
 _PLACEMENT = ("NEEDS", "LOCAL", "LAB_ONLY")
@@ -45,7 +46,7 @@ def job_to_check(job: Fields, files: list[RemoteFile]) -> Fields:
 def first_change(compressed: bytes) -> str:
     """Runs on a worker. Returns the path of a changed file, or an empty string. Another worker may have a copy."""
     for file in map(RemoteFile._make, json.loads(zlib.decompress(compressed))):
-        now = Project([], [], "").stamp(file.kind, file.path)
+        now = stamp_of(file.kind, file.path)
         if now == MISSING:
             raise NotAtHome(file.path)
         if content_of(file.path) != file.content if file.content else now.split()[:2] != file.stamp.split()[:2]:

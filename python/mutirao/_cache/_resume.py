@@ -31,13 +31,13 @@ from .._cluster._lasting import LastingCluster
 from .._cluster._options import APPENDED
 from .._console import inform
 from .._errors import JobError
+from .._files._declared import written_by
 from .._pickling._answers import Answer
 from .._pickling._classes import Counterparts
 from . import _cells, _remote_files
 from ._claims import Claim, Claims
 from ._freshness import Freshness, Verdict
 from ._identity import Identity, digest_of, has_state
-from ._journal import Project
 
 # After so many seconds without a call, the program is taken to have submitted all that it wants for now.
 _QUIET_AFTER = 2
@@ -137,17 +137,15 @@ class ResumedCalls(Calls):
     def _stem_of(self, identity: Identity) -> str:
         return f"{self._caller}-{identity.digest[:_STEM]}"
 
-    def claim(self, call: Call, identity: Identity, options: Fields, directory: str) -> Project:
-        """Gives a numbered call its identity, and its earlier job if that is of use."""
+    def claim(self, call: Call, identity: Identity, options: Fields, directory: str) -> tuple[str, str]:
+        """Gives a numbered call its identity, and its earlier job if that is of use. The result is for `Reads`."""
         if directory not in self._freshness:
-            skipped = [*self.files.datasets, self.files.output_dir or ""] if self.files else []
-            skipped = [path for path in skipped if path != directory]
-            self._freshness[directory] = Freshness(directory, skipped, self.is_local, bool(self.home.root))
-        project, check = self._freshness[directory].prepare(identity, self.files)
+            self._freshness[directory] = Freshness(directory)
+        for_worker, check = self._freshness[directory].prepare(self.files)
         self._claim(call, identity, options, check)
-        return project
+        return for_worker
 
-    def _claim(self, call: Call, identity: Identity, options: Fields, check: Callable[[bytes], Verdict]) -> None:
+    def _claim(self, call: Call, identity: Identity, options: Fields, check: Callable[[str, bytes], Verdict]) -> None:
         given = [(name, options[name]) for name in _OPTIONAL_LIMITS if name in options]
         # Stored identities count a project that stays in the lab as local, and have no mark for other such calls.
         is_local = options.get("LOCAL") or (options.get("LAB_ONLY") if self.home.root else None)
@@ -276,13 +274,15 @@ class ResumedCalls(Calls):
     def _outcome(self, job: Fields, answer: Answer) -> tuple[Any, BaseException | None]:
         """Refuses the result of an earlier submission if it does not hold any more. The call then gets a new job."""
         call = job["call"]
+        job["reads"] = answer.reads
         claim = self._taken_over(call)
         if not claim or not claim.check:
             return super()._outcome(job, answer)
-        reason, remote_files = claim.check(answer.reads)
+        reason, remote_files, is_merged = claim.check(call.key, answer.reads)
+        job["is_merged"] = is_merged
         if remote_files:
             self._unconfirmed[call.key] = job, answer, remote_files
-            claim.check = lambda _: Verdict(None)
+            claim.check = lambda *_: Verdict(None, [], is_merged)
             return None, JobError("the files that only workers have are not checked yet")
         if not reason:
             counterparts = Counterparts(claim.classes, answer.classes)
@@ -296,6 +296,11 @@ class ResumedCalls(Calls):
                     raise
         self._reasons[call.identity] = reason or _OTHER_CLASSES
         return None, JobError(reason or _OTHER_CLASSES)
+
+    def _on_merged(self, call: Call, job: Fields) -> None:
+        paths = [os.path.join(self.home.root, name) for name in written_by(job, "")]
+        for freshness in list(self._freshness.values()):
+            freshness.record_merge(call.key, job.get("reads", b""), paths)
 
     def _replace(self, call: Call) -> bool:
         """Gives a call a new job, if the one that has failed was made for an earlier submission."""
@@ -369,13 +374,10 @@ class ResumedCalls(Calls):
         parts += [f"{count} ran because {reason}" for reason, count in ranked[:_MAX_REASONS]]
         if others := sum(count for _, count in ranked[_MAX_REASONS:]):
             parts.append(f"{others} for other reasons")
-        if reused:
-            unchecked = {what: None for files in self._freshness.values() for what in files.unchecked}
-            parts.append(f"not checked: {', '.join(unchecked)}")
         if not self._has_given_up:
             inform("; ".join(parts))
             for files in () if reasons else self._freshness.values():
-                files.discard_snapshot()
+                files.discard_run()
 
     def prepare_exit(self) -> None:
         """The program waits only until the master has all calls, and for those that have callbacks."""

@@ -73,6 +73,8 @@ class Bridge:
         self.not_inherited: list[str] = first["NOT_INHERITED"]
         # The umask that this program's jobs get. None on Windows.
         self.umask: int | None = first.get("UMASK")
+        # Lets a worker tell the directory in which the bridge has started from a copy.
+        self.directory: Fields | None = first.get("DIRECTORY")
         self._reader = threading.Thread(target=self._read, name="mutirao", daemon=True)
         self._reader.start()
 

@@ -28,7 +28,6 @@ from .._files._project import MergedFiles
 from .._pickling._answers import Answer, unpack
 from .._pickling._shared import File
 from .._software import _packages, _versions
-from .._worker._workdir import Look
 from . import _checkpoints, _results
 from ._advice import Advisor
 from ._bridge import Bridge, Fields
@@ -76,9 +75,9 @@ class Call(Future[Any]):
         self.files: Collection[File] = ()
         self.is_offered = False
         self.output = _results.Output()
-        # Once it was sent home for a file: what happens if it cannot run there, and that file.
+        # Once it was sent home for a file: what happens if it cannot run there, and the report with that file.
         self.without_home: Callable[[], None] | None = None
-        self.lacks: Look | None = None
+        self.lack: Fields = {}
         self.has_own_process = False
         # With `project=`: the upload whose files it gets, and whether its pickles have the absolute path of the root.
         self.snapshot: Future[Fields] | None = None
@@ -291,7 +290,7 @@ class Calls:
                 self._send(call, job)
 
     def _go_home(self, call: Call, report: Fields, error: BaseException | None, keep: Callable[[], None]) -> None:
-        """Repeats a call that has missed a file, or whose process had missed it before.
+        """Repeats a call that has missed or left a file, or whose process had missed it before.
 
         If that is no use, it fails the call, or calls `keep` if the file is optional.
         """
@@ -320,8 +319,8 @@ class Calls:
         if call.without_home or lacks.is_input or not may_repeat:
             return without_home()
         call.without_home = without_home
-        call.lacks = lacks
-        self._repeat(call, _missing.bound_for_home(job, lacks.path))
+        call.lack = report
+        self._repeat(call, _missing.bound_for_home(job, "" if "is_left" in report else lacks.path))
         key = call.key
         self.bridge.send({"TASK": "RESULT", "KEY": key}, check)
 
@@ -389,7 +388,7 @@ class Calls:
                 return self._repeat(call, _missing.bound_for_home(request, None))
         elif call.without_home and job.get("STATUS") == "OK":
             self.home.kinds.add(call.kind)
-            self.home.tell_of_lack(call.lacks)
+            self.home.tell_of_lack(call.lack)
         self._deliver(call, job, report, value, error)
 
     def _deliver(self, call: Call, job: Fields, report: Fields, value: Any, error: BaseException | None) -> None:
@@ -400,15 +399,13 @@ class Calls:
             return
         if error is not None and "STATUS" in job:
             self.variables.tell_of_withheld()
-        if report:
-            self.home.add_left(set(report.get("left", ())).difference(report.get("appended", ())))
-            self.home.tell_of_appended([] if self.files else report.get("appended", []))
-            self.home.tell_of_optional(report.get("optional", []))
+        self.home.tell_of_optional(report.get("optional", []))
         saved = functools.partial(self._saved, call, value, error)
         has_files = "STATUS" in job and call.key in self._open
         if isinstance(self.files, MergedFiles):
-            if has_files and (snapshot := call.snapshot):
-                return self.files.merge(job, snapshot.result()["SET"], len(self._open) == 1, saved)
+            if has_files and (snapshot := call.snapshot) and not job.get("is_merged"):
+                merged = functools.partial(self._merged, call, job, saved)
+                return self.files.merge(job, snapshot.result()["SET"], len(self._open) == 1, merged)
         elif self.files:
             # Without an answer, only the request tells the layout.
             report = report or {"is_relocated": "project" in call.job.get("PARAMS", ())}
@@ -416,6 +413,14 @@ class Calls:
                 return self.files.save(job, report, saved)
             self.home.add_left(self.files.leave(job, "" if report.get("is_relocated") else _checkpoints.WORK))
         self._finish(call, value, error)
+
+    def _merged(self, call: Call, job: Fields, then: Callable[..., None], problem: JobError | None) -> None:
+        if problem is None:
+            self._on_merged(call, job)
+        then(problem)
+
+    def _on_merged(self, call: Call, job: Fields) -> None:
+        """Is called once the project has the changes of a call's job."""
 
     def _saved(self, call: Call, value: Any, error: BaseException | None, problem: JobError | None) -> None:
         if problem is None or not self._replace(call):

@@ -7,7 +7,7 @@ import re
 from ._options import SWITCHES, WITH_VALUE
 
 # The options that are not in the table describe the jobs' files and software, or the cluster.
-_FLAGS = "|".join(["inherit-env|neighbours|project|solve-again", *SWITCHES])
+_FLAGS = "|".join(["inherit-env|neighbours|plain|project|solve-again", *SWITCHES])
 _WITH_VALUE = "|".join(["conda|dataset|env|input|output-dir|setup|software|to", *WITH_VALUE])
 
 # Quoted text is a path or a whole command, and stays as it is.

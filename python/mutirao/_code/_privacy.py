@@ -12,11 +12,11 @@ import subprocess
 from collections.abc import Collection
 from pathlib import Path
 
-from .._cache._journal import is_too_general, root_of
 from .._cluster._program import APART, program
 from .._console import note
 from .._errors import ClusterError
 from .._files._missing import some_of
+from .._files._root import is_too_general, root_of
 
 # By their names, such as `CREDENTIAL` or `GIT_IGNORED`, and the gravest first: texts that complete "it ...".
 Reasons = dict[str, str]

@@ -9,16 +9,17 @@ import contextlib
 import ctypes
 import os
 import stat
+import struct
 import sys
 import time
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
-from .._cache._inotify import events_in
 from . import _disks
 
 # From <sys/inotify.h>: a file was modified, got other attributes, was closed after writing, moved, made or deleted.
 _EVENTS = 0x2 | 0x4 | 0x8 | 0x40 | 0x80 | 0x100 | 0x200
+_HEADER = struct.Struct("iIII")
 
 # For a file that is sent: its size, modification time and change time. Of other entries only the name counts.
 _Stamps = dict[str, tuple[int, ...]]
@@ -91,7 +92,16 @@ class Changes:
         has_some = False
         with contextlib.suppress(OSError):
             while self._queue >= 0 and (events := os.read(self._queue, 1 << 16)):
-                for watch, _, name in events_in(events):
+                for watch, name in _events_in(events):
                     path = os.path.join(self._watched.get(watch, ""), name)
                     has_some |= name != "__pycache__" and (path in self._sent or path not in self._stamps)
         return has_some
+
+
+def _events_in(data: bytes) -> Iterator[tuple[int, str]]:
+    """The watch and the name of each."""
+    end = 0
+    while end < len(data):
+        watch, _, _, length = _HEADER.unpack_from(data, end)
+        end += _HEADER.size + length
+        yield watch, os.fsdecode(data[end - length : end].rstrip(b"\0"))

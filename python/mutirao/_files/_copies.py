@@ -5,18 +5,22 @@
 
 from __future__ import annotations
 
-import contextlib
 import fnmatch
 import functools
 import os
+import re
 import sys
 
-from .._cache._journal import Project, hash_of, root_of, stamp_of
+from .._cache._journal import hash_of, names_in, version_of
 from .._code import _sources
-from .._software import _wheels
 from .._worker import _sandbox, _tracing
+from .._worker._observer import Use
 from .._worker._workdir import Look, is_within
 from . import _contents, _disks
+from ._root import root_of
+
+# Editors and other tools make these on their own.
+_OF_TOOLS = re.compile(r"\..*|__pycache__|.*\.ipynb|.*~|#.*#|mutirao-(calls|local)-\w+")
 
 # Larger files, in bytes, are compared only by their size.
 _MAX_COMPARED = 1 << 30
@@ -28,9 +32,8 @@ def fingerprint_of(path: str, pattern: str | None) -> str:
     With a pattern, it stands for the names in a directory that match, except hidden ones and those of tools.
     """
     if pattern is None:
-        return _fingerprint(path, stamp) if " " in (stamp := stamp_of(path)) else ""
-    names = fnmatch.filter((entry.name for entry in Project([], [], "").entries(path)), pattern)
-    visible = sorted(name for name in names if name[0] != ".")
+        return _fingerprint(path, version) if " " in (version := version_of(os.path.realpath(path))) else ""
+    visible = sorted(name for name in fnmatch.filter(names_in(path), pattern) if not _OF_TOOLS.fullmatch(name))
     return hash_of(visible) if visible else ""
 
 
@@ -55,16 +58,7 @@ class Copy:
         self._known: set[Look] = set()
         self._written: set[str] = set()
         self._globbed: set[str] = set()
-        self._watcher = None
         _tracing.install(self._observe, with_all_reads=True)
-        if sys.platform == "linux" and not _sandbox.IS_CONFINED:
-            with contextlib.suppress(ImportError, OSError):
-                from .._cache._inotify import Watcher
-
-                # Its markers keep the watchers of several processes from taking each other's listings for a call's.
-                project = Project([root], [], str(_wheels.cache().parent / "projects" / hash_of(directory) / "copy"))
-                os.makedirs(project.markers, exist_ok=True)
-                self._watcher = Watcher(project)
 
     def _observe(self, action: _tracing.Action, path: str, has_worked: bool) -> None:
         if not has_worked or action not in ("read", "name", "write", "list", "match"):
@@ -83,18 +77,18 @@ class Copy:
                 self._known.add(look)
                 self._unreported.append(look)
 
-    def begin_call(self) -> None:
-        if self._watcher:
-            # The owner of the copy may have used it since the last call.
-            self._watcher.report(begins_call=True)
-
-    def end_call(self) -> list[Look]:
+    def end_call(self, uses: list[Use]) -> list[Look]:
+        """`uses` also have those of compiled code and commands."""
         # Any import lists the search path.
-        explained = {self._directory, *map(os.path.abspath, sys.path), *self._globbed}
-        for access in self._watcher.report(begins_call=False) if self._watcher else ():
-            if access.kind == "os-read" and access.time < sys.maxsize and "/.git/" not in access.path:
-                self._observe("read", access.path, True)
-            elif access.kind == "os-list" and access.path not in explained:
-                self._observe("list", access.path, True)
+        explained = {self._directory, *map(os.path.abspath, [*sys.path, *sys.path_importer_cache]), *self._globbed}
+        loaded = {file for file, _ in _sources.loaded().values()} if uses else set()
+        for use in uses:
+            if use.is_changed:
+                self._observe("write", use.path, True)
+        for use in uses:
+            if use.is_read and "/.git/" not in use.path and use.path not in loaded:
+                self._observe("read", use.path, True)
+            elif use.names is not None and use.path not in explained:
+                self._observe("list", use.path, True)
         looks, self._unreported = self._unreported, []
         return looks

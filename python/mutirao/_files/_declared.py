@@ -18,7 +18,7 @@ from .._cluster._bridge import Bridge, Fields
 from .._cluster._keywords import with_keywords
 from .._console import note
 from .._errors import ClusterError, JobError
-from .._worker._workdir import is_of_machine
+from .._worker._workdir import is_of_machine, is_within
 from . import _disks
 from ._missing import HOW_TO_APPEND, some_of
 
@@ -145,8 +145,10 @@ class Files:
         answer = self.uploaded.result() if self.uploaded.done() else {}
         if "CONTENTS" in answer:
             entries = {_decoded(name): _decoded(content) for name, content in answer.pop("CONTENTS").items()}
-            # Workers record no reads in some places. There a dataset counts for all calls, as a link does.
-            entries["/"] = ("l" if any(map(is_of_machine, self.datasets)) else "f") + answer["DIGEST"][32:]
+            # Workers record no reads in the system's directories, and the manifest stands for those in a project.
+            root = getattr(self, "root", None)
+            is_unrecorded = any(is_of_machine(it) or (root and is_within(it, root)) for it in self.datasets)
+            entries["/"] = ("!" if is_unrecorded else "f") + answer["DIGEST"][32:]
             self._manifest = answer["DIGEST"], entries
         return self._manifest[1] if self._manifest and self._manifest[0] == answer.get("DIGEST") else None
 

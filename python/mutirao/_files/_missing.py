@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import functools
 import json
 import os
 import pickle
 import secrets
 import sys
+import tempfile
 from collections.abc import Callable, Collection, Hashable, Iterable
 from importlib.machinery import all_suffixes
 
@@ -22,7 +22,7 @@ from .._code import _sources
 from .._console import note
 from .._errors import JobError, RemoteError, name_of, remote_error
 from .._worker._workdir import Look, count_entries, is_within, names_a_server
-from . import _disks, _root
+from . import _disks, _kinds, _root
 from ._copies import fingerprint_of
 
 # The most files that one executor names as missed.
@@ -55,16 +55,17 @@ class Home:
     def read(self, report: bytes, declares: Callable[[str], bool] | None = None) -> Fields:
         """Returns `lacks`, a `Look` that would have succeeded here, with `is_inherited` if an earlier call made it.
 
-        `optional` has all such looks if the call may do without them. It also returns the files `left` and `appended`,
-        or only `is_away` if the worker has refused the call. `absolute` is the path of one of the call's own files
-        that has not led to its copy; `declares` recognises those. `is_relocated` says that such paths have worked.
+        With `is_left`, it is a file that the call has left on its worker. `optional` has all such looks if the call may
+        do without them. It also returns the files `appended`, or only `is_away` if the worker has refused the call.
+        `absolute` is the path of one of the call's own files that has not led to its copy; `declares` recognises those.
+        `is_relocated` says that such paths have worked.
         """
         if report == self._last_harmless:
             return {}
         fields: Fields = json.loads(report)
         if "is_away" in fields:
             return {"is_away": True}
-        known: Fields = {name: list(map(str, fields.get(name, ()))) for name in ("left", "appended")}
+        known: Fields = {"appended": list(map(str, fields.get("appended", ())))}
         known.update({name: fields[name] for name in ("absolute", "is_relocated") if name in fields})
         if declares and "is_relocated" not in fields:
             used = (Look(*look) for name in ("looks", "written", "earlier") for look in fields.get(name, ()))
@@ -73,9 +74,6 @@ class Home:
                     optional = [found] if _may_be_missing(found) else []
                     return {**known, "absolute": found.path, "lacks": found, "optional": optional}
         looks = [(Look(*look), False) for look in fields.get("looks", ())]
-        uses_directory = known["left"] or any(_is_in_directory(look) for look, _ in looks)
-        if fields.get("is_substitute") and uses_directory and not known["appended"]:
-            _tell_of_substitute(bool(fields.get("is_copy")))
         earlier = (Look(*look) for look in fields["earlier"])
         looks += [(look, True) for look in earlier if look.fingerprint or look.path not in self._harmless]
         missed: list[Fields] = []
@@ -88,8 +86,12 @@ class Home:
                 self._warn("copy", f"calls have used {some_of([look.path])}, whose content only their worker has")
             elif not look.fingerprint and len(self._harmless) < 100_000:
                 self._harmless.add(look.path)
+        # Stored answers of releases up to 0.7.0 have only paths.
+        for look in (Look(*look) for look in fields.get("left", ()) if isinstance(look, list)):
+            if left := _stranded(look):
+                return {**known, "lacks": left, "is_left": True}
         optional = [entry["lacks"] for entry in missed]
-        # Another worker may do better. Version control and the script only describe the run.
+        # Another worker may do better.
         lacks = next((entry for entry in missed if not entry["lacks"].is_input and _is_data(entry["lacks"].path)), {})
         # The caller may yet edit a file of which the worker has a copy.
         if "looks" not in fields and not missed and not any(look.fingerprint for look, _ in looks):
@@ -99,13 +101,8 @@ class Home:
     def tell_of_optional(self, looks: list[Look]) -> None:
         """Call it when the result of a call is kept that has missed these files."""
         for look in looks:
-            how = "" if not _is_data(look.path) else f"; if it matters, {_how_to_send(look, self.root)}"
-            self._warn(look.path, f"a call looked for {some_of([look.path])}, and ran without it{how}")
-
-    def tell_of_appended(self, paths: list[str]) -> None:
-        """For files that a call has left on its worker, and that may be a common journal."""
-        for path in paths:
-            self._warn(path, f"each worker has its own {some_of([path])}, which stays there; {HOW_TO_APPEND}")
+            if _is_data(look.path):
+                self._warn(look.path, f"a call looked for {some_of([look.path])}, and ran without it")
 
     def _warn(self, subject: str, text: str) -> None:
         if subject not in self._warned and len(self._warned) < _MAX_WARNINGS:
@@ -117,13 +114,14 @@ class Home:
         if job["PARAMS"]["resident"]["key"] == self.process_key:
             self.process_key = secrets.token_hex(8)
 
-    def tell_of_lack(self, lacks: Look | None) -> None:
+    def tell_of_lack(self, report: Fields) -> None:
         """Explains once why the other workers are idle, after a call has found at home what it had missed."""
-        if lacks and not self._has_told_of_lack:
+        if not self._has_told_of_lack:
             self._has_told_of_lack = True
-            how = _how_to_send(lacks, self.root)
-            why = f"others {'have another version of' if lacks.fingerprint else 'lack'} {lacks.path!r}"
-            note(f"only workers that share your directory run these calls, because {why}; {how}")
+            lacks = report["lacks"]
+            how = "would keep" if "is_left" in report else "have another version of" if lacks.fingerprint else "lack"
+            why = f"others {how} {lacks.path!r}"
+            note(f"only workers that share your directory run these calls, because {why}; {_remedy(report, self.root)}")
 
     def tell_of_denial(self, job: Fields) -> None:
         """Says once what the sandbox has denied to a sandboxed user's call, and so how to leave the sandbox."""
@@ -140,32 +138,63 @@ class Home:
         if self._left and (is_last or not self._has_told):
             left, self._left = self._left, {}
             self._has_told = True
-            note(f"calls left {some_of(left)} on their workers; pass project=True or output_dir= to get such files")
+            note(f"calls wrote {some_of(left)}; pass output_dir= or project=True to get such files")
 
 
-def _is_in_directory(look: Look) -> bool:
-    return not look.is_module and os.path.isdir(os.curdir) and is_within(look.path, os.getcwd())
+def _stranded(look: Look) -> Look | None:
+    """The look with its path on this machine, if the file that a call has written there is a result that we lack."""
+    path = os.path.normpath(os.path.expanduser(look.path))
+    if names_a_server(path):
+        return look
+    entry = _kinds.temporary_entry(path)
+    if (entry and not os.path.isdir(entry)) or _is_shared(look, path):
+        return None
+    return None if _kinds.kind_of(path) in (*_kinds.OF_PROGRAMS, "Cache") else look._replace(path=path)
 
 
-@functools.cache
-def _tell_of_substitute(is_copy: bool) -> None:
-    where = "a substitute directory, because their worker cannot see yours"
-    if is_copy:
-        where = "their worker's own copy of your directory, where the files that they write stay"
-    note(f"some calls run in {where}; pass project=True to give them your project")
+def _is_shared(look: Look, path: str) -> bool:
+    above, mark = look.above or ("", ())
+    if not mark or not is_within(path, above):
+        return False
+    with contextlib.suppress(OSError, ValueError):
+        # The call may have made the directory on a network disk.
+        _disks.current_stat(above)
+    return _disks.are_same(tuple(mark), _disks.mark_of(above))
 
 
-def _how_to_send(look: Look, root: str) -> str:
+def _remedy(report: Fields, root: str) -> str:
     """`root`: that of the project, if calls have it."""
+    look: Look = report["lacks"]
+    path = look.path
+    pass_project = "" if root else "pass project=True, and "
+    is_inside = _root.name_in(root or _root.root_of(os.getcwd()), path) is not None
+    is_appended = not look.is_input and path in map(os.path.normpath, report.get("appended", ()))
+    if is_appended and not (is_inside and "is_left" in report):
+        return HOW_TO_APPEND
+    if "absolute" in report:
+        return "calls have it, but no worker can show it at its absolute path, so use a relative one"
+    if not is_inside and _is_of_mkdtemp(path):
+        return (
+            "workers do not have your temporary directories. For a cache, pass a name such as '~/.cache/fit', which "
+            f"each worker has for itself. For files that you need, {pass_project}use a relative path in the project"
+        )
+    if "is_left" in report or (os.path.isdir(path) and not count_entries(path)):
+        is_enough = is_inside and not root
+        return "pass project=True" if is_enough else f"{pass_project}write to a relative path in the project"
+    if not is_inside:
+        return f"{pass_project}link to it from the project and use the link's relative path"
     if not root:
         other = "import it in your function" if look.is_module else "send it with input= or dataset="
         return f"pass project=True, or {other}"
-    if _root.name_in(root, look.path) is None:
-        return f"link to it from the project {root!r}, or pass its absolute path as dataset="
     return (
-        "it was not sent, because it is an environment, is listed in .mutiraoignore, was written after the call was "
-        "submitted, or is an output of an earlier run with update=True"
+        "it was not sent, because it is an environment, is listed in .mutiraoignore, or was written after the call was "
+        "submitted"
     )
+
+
+def _is_of_mkdtemp(path: str) -> bool:
+    temporary = os.path.realpath(tempfile.gettempdir())
+    return is_within(path, temporary) and path[len(temporary) + 1 :].startswith(tempfile.gettempprefix())
 
 
 def absolute_in(report: Fields, root: str) -> str | None:
@@ -176,17 +205,16 @@ def absolute_in(report: Fields, root: str) -> str | None:
 
 
 def _is_data(path: str) -> bool:
+    """Version control and the script only describe the run, and a program fills its cache itself."""
     script = os.path.abspath(getattr(sys.modules["__main__"], "__file__", None) or "")
-    return path != script and {".git", ".hg", ".svn"}.isdisjoint(path.split(os.sep))
+    return path != script and {".git", ".hg", ".svn"}.isdisjoint(path.split(os.sep)) and _kinds.kind_of(path) != "Cache"
 
 
 def _may_be_missing(look: Look) -> bool:
-    """Whether a call that has returned without this file keeps its result, if it cannot get the file.
-
-    With declared files, the caller has chosen what calls see. Otherwise only tools' own files are optional.
-    """
-    is_of_tools = os.path.basename(look.path).startswith(".") or not _is_data(look.path)
-    return look.is_optional and (is_of_tools or (look.is_input and not os.path.isdir(look.path)))
+    """Whether a call that has returned without this file keeps its result, if it cannot get the file."""
+    kind = _kinds.kind_of(look.path)
+    is_of_tool = kind == "Settings" and os.path.basename(look.path) != "matplotlibrc"
+    return is_of_tool or kind in _kinds.OPTIONAL or (look.is_optional and not _is_data(look.path))
 
 
 def some_of(paths: Collection[str]) -> str:
@@ -199,6 +227,8 @@ def some_of(paths: Collection[str]) -> str:
 
 def after_error(report: Fields, error: BaseException | None) -> Fields:
     """An exception may show that a file in the result of `Home.read` was not optional after all."""
+    if error and "is_left" in report:
+        return {}
     if not error or not report.get("optional"):
         return report
     lacks = max(reversed(report["optional"]), key=lambda look: _is_data(look.path))
@@ -227,8 +257,7 @@ def find(look: Look) -> Look | None:
             if look.entries is None and _has_no_settings(path):
                 continue
             # On a shared disk, the file was made after the look.
-            above, mark = look.above or ("", ())
-            if is_within(path, above) and _disks.are_same(tuple(mark), _disks.mark_of(above)):
+            if _is_shared(look, path) or _kinds.kind_of(path) in _kinds.OF_PROGRAMS:
                 continue
             if look.entries is None or count_entries(path) > look.entries:
                 return look._replace(path=path)
@@ -240,7 +269,7 @@ def _has_no_settings(path: str) -> bool:
     home = os.path.expanduser("~")
     if not path.startswith(os.path.join(home, ".")) or not os.path.isdir(path):
         return False
-    return os.path.relpath(path, home) in (".config", ".local", ".local/share", ".local/state") or not os.listdir(path)
+    return os.path.relpath(path, home) in (".cache", ".config", ".local", ".local/share") or not os.listdir(path)
 
 
 def _paths_of_module(name: str) -> list[str]:
@@ -272,16 +301,14 @@ def refusal(report: Fields, error: BaseException | None, may_repeat: bool, root:
     why = "no worker that shares your directory can run it" if may_repeat else "attempts=1 forbids a second run"
     if lacks.is_input:
         why = "with input=, dataset= or output_dir= it runs in a directory that has only its inputs"
-    how = _how_to_send(lacks, root)
-    if not lacks.is_input and lacks.path in map(os.path.normpath, report.get("appended", ())):
-        how = HOW_TO_APPEND
-    if "absolute" in report:
-        how = "calls have it, but no worker can show it at its absolute path, so use a relative one"
+    how = _remedy(report, root)
     text = f"the call could not find {lacks.path!r}, and {why}; {how}"
     if root and lacks.is_input:
         text = f"the call could not find {lacks.path!r}; {how}"
     if lacks.fingerprint:
         text = f"the worker's copy of {lacks.path!r} differs from yours, and {why}; update it, or {how}"
+    if "is_left" in report:
+        text = f"the call has written {lacks.path!r}, which would stay on its worker; {how}"
     if isinstance(error, (OSError, ImportError)):
         name = error.name if isinstance(error, RemoteError) else name_of(type(error))
         refused: BaseException = remote_error(str(name), text)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import tempfile
 from collections.abc import Iterable
 from pathlib import PurePath
 from types import CodeType
@@ -26,6 +27,21 @@ def name_in(root: str, path: str) -> str | None:
         if ((whole := resolve(path)) + os.sep).startswith(root + os.sep):
             return whole[len(root) + 1 :].replace(os.sep, "/")
     return None
+
+
+def root_of(directory: str) -> str:
+    """The top of the Git repository around a directory, or else the nearest `pyproject.toml`'s, or else itself."""
+    above = [directory]
+    while not is_too_general(parent := os.path.dirname(above[-1])) and parent != above[-1]:
+        above.append(parent)
+    markers = (os.path.join(place, name) for name in (".git", "pyproject.toml") for place in above)
+    return next(map(os.path.dirname, filter(os.path.exists, markers)), directory)
+
+
+def is_too_general(directory: str) -> bool:
+    """Whether it holds the files of all of the user's programs, like the home directory."""
+    places = os.path.expanduser("~"), tempfile.gettempdir(), "/dev/shm"
+    return any((place + os.sep).startswith(os.path.join(directory, "")) for place in places)
 
 
 def in_copy(name: str) -> str:

@@ -23,6 +23,7 @@ import traceback
 from typing import IO, Any
 
 from .._cluster import _shutdown
+from .._cluster._keywords import with_keywords
 from .._cluster._offers import Offer
 from .._code import _setup
 from .._errors import name_of
@@ -31,6 +32,7 @@ from .._pickling import _answers, _columns, _data, _memmaps
 from .._software import _versions
 from . import _imports, _initializer, _sandbox
 from ._lifetime import Lifetime
+from ._observer import Observer, Use
 from ._time_limit import TimeLimit, leave_signals_to_main_thread
 from ._workdir import NotAtHome, Place
 
@@ -99,6 +101,11 @@ class _Channel:
         with self._lock:
             self._pass_on_files()
             self._send_output(descriptor, data)
+
+    def ask_for_uses(self) -> bytes:
+        """The observer's report since the last one."""
+        self.send(_frame(b"U", b""))
+        return self.requests.readline()
 
     def is_owner(self) -> bool:
         """False in a process that a call has forked."""
@@ -292,34 +299,40 @@ def main() -> None:
     place = Place(setup, caller.places, view)
     lifetime = Lifetime()
     is_guest = os.environ.get("RESIDENT_GUEST") == "1"
+    observer = Observer(channel.ask_for_uses)
     reads = None
     if os.environ.pop("MUTIRAO_UPDATE", ""):
         from .._cache._reads import Reads
 
-        reads = Reads(caller)
+        reads = Reads(caller, place)
     # Executors see from this that they are inside a call.
     os.environ.setdefault("MUTIRAO_CALL_HAS", "")
     requests = _shutdown.Requests(channel.requests)
     failure = b""
     for line in requests:
+        observer.resume()
         request, _ = _parse(line.decode())
         os.environ["JOB_ID"] = request["JOB_ID"]
         os.environ["ATTEMPT"] = str(request["ATTEMPT"])
         time_limit.begin_call()
-        named = None
+        named = files = None
+        is_observing = False
         try:
             wanted, files, (pickled, private, named, terms) = pickle.loads(binascii.a2b_base64(request["REQUEST"]))
             if isinstance(files, Offer) and not (files := files.resolve(request["FILES"], pickled)):
                 time_limit.end_call()
                 channel.answer(b"", b"")
                 continue
-            place.enter(wanted, terms, request["FILES"], pickled[0])
+            place.enter(wanted, terms, request["FILES"])
             if view and view.declared_in is None:
                 caller.use_copy(view.root, view.path)
             caller.follow(private)
             requests.register(caller.directory)
             if reads:
-                reads.begin(named[0], named[1], request["FILES"], view)
+                reads.begin(*named[0])
+            if is_observing := bool(reads) or place.is_watching:
+                place.trace(observer.works())
+                observer.begin()
             lifetime.begin_call()
             if not is_initialized:
                 _initialize(setup)
@@ -333,15 +346,23 @@ def main() -> None:
         if not channel.is_owner():
             os._exit(0)
         time_limit.end_call()
-        if place.flush_open_outputs() or place.remembers_too_much() or lifetime.is_over(result):
+        has_open_outputs = place.flush_open_outputs()
+        uses: list[Use] = observer.end(is_exact=bool(reads or place.top)) if is_observing else []
+        if is_observing and observer.obstacle and not failure:
+            failure, result = _describe(RuntimeError(with_keywords(observer.obstacle)))
+            is_described = False
+        arguments = [files, request["FILES"], view.kit if view else None]
+        record = reads.end(uses, observer.sees_all, [it for it in arguments if isinstance(it, str)]) if reads else b""
+        report = place.leave(uses, observer.sees_all, has_failed=bool(failure))
+        if has_open_outputs or place.remembers_too_much() or lifetime.is_over(result):
             channel.send(_frame(b"L", b""))
         answer = _answers.Answer(
             result,
             is_described,
             versions=used.report(caller.provided, has_failed=bool(failure)),
-            place=place.leave(),
-            reads=reads.end() if reads else b"",
-            classes=named[2] if named else b"",
+            place=report,
+            reads=record,
+            classes=named[1] if named else b"",
         )
         channel.answer(failure, *_answers.hand_over(answer, answers, request["JOB_ID"]))
         del result, answer

@@ -125,10 +125,9 @@ def make_calls(it: Lab) -> None:
 
 
 def check_calls(it: Lab) -> Facts:
-    # Python runs with today's clock, and would delete these records after 90 days.
-    for run in it.base.glob("ana/.cache/mutirao/projects/*/*"):
-        os.utime(run)
-    yield "update=True reuses the stored calls", it.run_calls() == it.read("expected/calls")
+    # Their records are from before the observer, so they run again.
+    results = it.run_calls()
+    yield "update=True repeats the stored calls once", results.count("False") == 2 and it.run_calls() == results
     it.write("ana/calls/flag", "")
     yield "they rerun when a file that they looked for appears", it.run_calls().count("True") == 2
 

@@ -127,11 +127,10 @@ def make_calls(it: Lab) -> None:
 
 
 def check_calls(it: Lab) -> Facts:
-    # Python runs with today's clock, and would delete these records after 90 days.
-    for run in it.base.glob("ana/.cache/mutirao/projects/*/*"):
-        os.utime(run)
+    # Their records are from before the observer, so they run again.
+    before = it.run_calls().splitlines()
     it.write("ana/calls/b", "3")
-    before, after = it.read("expected/calls").splitlines(), it.run_calls().splitlines()
+    after = it.run_calls().splitlines()
     yield "a stored call whose declared file is unchanged is reused", after[0] == before[0]
     yield "the call that has read the edited file runs again", after[1].startswith("('3'")
 

@@ -11,6 +11,7 @@
 #[cfg(target_os = "linux")]
 mod ahead;
 mod inputs;
+mod observed;
 
 use std::io::{self, BufReader, ErrorKind, PipeReader, PipeWriter, Read, Write};
 use std::path::{Path, PathBuf};
@@ -27,6 +28,7 @@ use mutirao_process::view::ViewError;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::{CommandSpec, ResidentRequest};
 use mutirao_wire::files::OUTPUT_FILE;
+use mutirao_wire::observation::Observation;
 use mutirao_wire::setup::{ANSWER, ORIGIN_BYTES, RAISED};
 use mutirao_wire::{Attempt, Stream, abridge};
 use serde::Serialize;
@@ -57,7 +59,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_SANDBOXED_IDLE: Duration = Duration::from_secs(600);
 
 /// The type letters of all valid frames.
-const FRAME_TYPES: &str = "AOERFLN";
+const FRAME_TYPES: &str = "AOERFLNU";
 
 /// How often idle processes are checked. A guest is suspended after being idle for this long.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -189,6 +191,8 @@ struct ResidentReply {
     failure: Option<(Cause, String)>,
     /// Whether the process has asked not to be reused.
     is_last: bool,
+    /// What the job has used, if it has a project, whose merge needs that.
+    observation: Option<Observation>,
 }
 
 /// Encodes everything that two jobs must have in common to share a process. `setup` is the number of the setup's lease.
@@ -203,7 +207,8 @@ fn process_key(
     let variables =
         (&spec.env, &spec.locale, &spec.default_locale, &spec.inherited, spec.variables_key(), spec.umask());
     let files = (resident.has_outputs, checkpoint_of(context).is_some(), &spec.project, has_view);
-    format!("{:?}", (setups, &resident.key, files, variables, &context.0.grant))
+    let observer = (spec.observes(), spec.plain);
+    format!("{:?}", (setups, &resident.key, files, observer, variables, &context.0.grant))
 }
 
 fn checkpoint_of(context: &Context) -> Option<&Arc<Checkpoint>> {
@@ -431,6 +436,7 @@ impl ResidentProcess {
         job: &ResidentJob<'_>,
     ) -> io::Result<ResidentProcess> {
         let context = job.context;
+        job.observe(&mut prepared, scratch.path());
         let first_inputs = if job.layout.is_some() { job.move_inputs(scratch.path())? } else { None };
         prepared.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.allow_read(scratch.path()));
         let work_dir = prepared.sandbox().map_or(scratch.path(), |sandbox| &sandbox.home).to_owned();
@@ -544,6 +550,9 @@ impl ResidentProcess {
             Ok(_) if was_stopped => self.fail_unanswered(&ErrorKind::UnexpectedEof.into(), outputs),
             Ok(mut reply) => {
                 self.idle_since = Instant::now();
+                if layout.is_none() {
+                    reply.observation = None;
+                }
                 let denied = self.prepared.sandbox().and_then(|sandbox| sandbox.denied_path());
                 let sandbox = self.prepared.sandbox();
                 let violations =
@@ -644,6 +653,7 @@ impl ResidentProcess {
         let context = outputs.context;
         let mut failure = None;
         let mut is_last = false;
+        let mut observation = None;
         loop {
             #[cfg(target_os = "linux")]
             if self.frames.buffer().is_empty() {
@@ -655,7 +665,7 @@ impl ResidentProcess {
             let length = u64::from_le_bytes(length);
             if kind == b'A' && length > MAX_INLINE_BYTES {
                 self.save_answer(length, context)?;
-                return Ok(ResidentReply { answer: None, failure, is_last });
+                return Ok(ResidentReply { answer: None, failure, is_last, observation });
             }
             if length > MAX_INLINE_BYTES || !FRAME_TYPES.as_bytes().contains(&kind) {
                 return Err(io::Error::new(
@@ -669,12 +679,13 @@ impl ResidentProcess {
             match kind {
                 b'O' => _ = outputs.on_output(Some((Stream::Out, &bytes))),
                 b'E' => _ = outputs.on_output(Some((Stream::Err, &bytes))),
+                b'U' => observation = self.send_uses()?,
                 b'L' => is_last = true,
                 b'R' => failure = Some((Cause::Raised, format!("{RAISED}{}", text()))),
                 b'N' => failure = Some((Cause::NoDataset, format!("the worker does not see {}", text()))),
                 b'F' => failure = Some((Cause::Other, format!("failed with {}", text()))),
                 _ => {
-                    return Ok(ResidentReply { answer: Some(bytes), failure, is_last });
+                    return Ok(ResidentReply { answer: Some(bytes), failure, is_last, observation });
                 }
             }
         }
@@ -758,19 +769,27 @@ impl Drop for ResidentProcess {
 }
 
 fn result_of_reply(
-    ResidentReply { answer, failure, .. }: ResidentReply,
+    ResidentReply { answer, failure, observation, .. }: ResidentReply,
     mut outputs: OutputCollector<'_>,
 ) -> Result<Value, Failure> {
     outputs.finish(&[]);
     let answer = answer.map(|bytes| BASE64_STANDARD.encode(bytes));
-    outputs.reserved = ORIGIN_BYTES + answer.as_ref().map_or(0, String::len);
+    outputs.reserved = ORIGIN_BYTES + crate::observation::RESERVED_BYTES + answer.as_ref().map_or(0, String::len);
     let mut result = outputs.result(None, &TreeExit::default());
     outputs.spill_truncated(&result);
     result[ANSWER] = answer.into();
     result["EXIT"] = u8::from(failure.is_some()).into();
-    let Some((cause, detail)) = failure else { return Ok(result) };
-    outputs.context.0.set_cause(cause);
-    Err(Failure::refused(detail).with(result))
+    let mut outcome = match failure {
+        None => Ok(result),
+        Some((cause, detail)) => {
+            outputs.context.0.set_cause(cause);
+            Err(Failure::refused(detail).with(result))
+        }
+    };
+    if let Some(observation) = observation {
+        super::observed::report(observation, &mut outcome, outputs.context);
+    }
+    outcome
 }
 
 #[cfg(test)]

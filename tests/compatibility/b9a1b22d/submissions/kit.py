@@ -282,8 +282,9 @@ def without_chance(params: str) -> str:
     """Masks what differs between two runs of a Python program. The parameters of all other jobs stay as they are."""
     if '"resident":{"key":' not in params:
         return params
-    # Workers of 0.4.0 ignore this later member, and it is no part of an identity.
+    # Workers of 0.4.0 ignore these later members, and they are no part of an identity.
     params = re.sub(r',"caller_dir":"[^"]*"', "", params)
+    params = re.sub(r',"caller_id":\{[^}]*\}', "", params)
     params = re.sub(r'"key":"[0-9a-f]{16}"', '"key":"<random>"', params)
     params = re.sub(r'"run":"[0-9a-f]{32}"', '"run":"<digest of the kit>"', params)
     params = re.sub(rf'(?<="while_exists":"{BASE}/tmp/)[^"]+', "<random>", params)

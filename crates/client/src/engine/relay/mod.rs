@@ -96,7 +96,10 @@ impl JobRelay {
         let omitted = Vec::from_iter(exported().0.into_keys().filter(|name| !is_inherited(name)));
         let address = master.address().to_string();
         let umask = cfg!(unix).then(mutirao_os::umask);
-        shared.emit(&json!({"EVENT": "READY", "ADDRESS": address, "NOT_INHERITED": omitted, "UMASK": umask}));
+        let directory = mutirao_os::fingerprints::directory_id(".".as_ref());
+        shared.emit(
+            &json!({"EVENT": "READY", "ADDRESS": address, "NOT_INHERITED": omitted, "UMASK": umask, "DIRECTORY": directory}),
+        );
         shared.session_to(master)?;
         let mut transfers = Vec::new();
         for _ in 0..2 {

@@ -48,7 +48,7 @@ use super::conda::CondaEnvironment;
 use super::places::UserPlaces;
 use super::project::ProjectSpec;
 use super::setup::SetupSpec;
-use super::terminal::TerminalSnapshot;
+use super::terminal::{DirectoryId, TerminalSnapshot};
 use crate::Json;
 
 /// The environment variable that tells a command whether it is sandboxed: `1` or `0`. A job cannot override it.
@@ -166,6 +166,9 @@ pub struct ResidentRequest {
     /// The working directory of the caller, which a sandboxed process may try to enter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub caller_dir: Option<String>,
+    /// Identifies `caller_dir`. A worker that does not have that very directory observes the process.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub caller_id: Option<DirectoryId>,
     /// Whether the job has inputs in addition to those of its setup.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub has_inputs: bool,

@@ -1,0 +1,58 @@
+//! Observes a resident process, and hands it the reports. Only the process knows which job a use belongs to: whatever it
+//! has read may count for its later jobs, and what it does between them counts for none. The last report before an
+//! answer is that of the job alone.
+
+use std::io::{self, ErrorKind, Write};
+use std::path::Path;
+
+use mutirao_os::fingerprints::directory_id;
+use mutirao_wire::observation::Observation;
+use serde_json::json;
+
+use super::{ResidentJob, ResidentProcess};
+use crate::shell::PreparedCommand;
+use crate::shell::observed::obstruction;
+
+impl ResidentJob<'_> {
+    /// Makes a new process with this scratch directory run under the observer, if its jobs need that.
+    pub(super) fn observe(&self, prepared: &mut PreparedCommand, scratch: &Path) {
+        if self.spec.plain
+            || !(self.spec.observes() || self.is_sandboxed || self.lacks_directory())
+            || !prepared.is_observable()
+        {
+            return;
+        }
+        // The root is observed even if it is among the system's directories.
+        let private = if self.resident.has_outputs { self.visible_dir(scratch) } else { None };
+        let root = private.or_else(|| Path::new(self.spec.caller_dir.as_ref()?).canonicalize().ok());
+        prepared.observer = prepared.observer_spec(None, self.context);
+        if let Some(observer) = &mut prepared.observer {
+            observer.root = root.filter(|root| root.to_str().is_some());
+        }
+    }
+
+    /// Whether the job would run in a substitute or a copy of its caller's directory.
+    fn lacks_directory(&self) -> bool {
+        let (Some(callers), Some(dir)) = (self.resident.caller_id, &self.spec.caller_dir) else { return false };
+        directory_id(dir.as_ref()).and_then(|own| own.is_same(callers)) != Some(true)
+    }
+}
+
+impl ResidentProcess {
+    /// Answers the frame `U` with what the process has used since the last one, and returns that.
+    pub(super) fn send_uses(&mut self) -> io::Result<Option<Observation>> {
+        // A tree that does not answer has ended.
+        let taken = self.prepared.observer.as_ref().map(|_| self.tree.take_observation(None));
+        let findings = taken.transpose().map_err(|_| ErrorKind::UnexpectedEof)?;
+        let answer = findings.as_ref().zip(self.prepared.observer.as_ref()).map(|(findings, observer)| {
+            let Observation { inside, outside, is_incomplete, .. } = &findings.observation;
+            json!({
+                "ROOT": observer.root, "INSIDE": inside, "OUTSIDE": outside, "INCOMPLETE": is_incomplete,
+                "OBSTACLE": obstruction(findings),
+            })
+        });
+        let line = format!("{}\n", answer.unwrap_or_default());
+        self.requests.as_mut().ok_or(ErrorKind::BrokenPipe)?.write_all(line.as_bytes())?;
+        Ok(findings.map(|findings| findings.observation))
+    }
+}
