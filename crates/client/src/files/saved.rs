@@ -53,8 +53,8 @@ pub(crate) struct SavedOutputs {
     /// The digest of the command line, if it uses `--output .`. Except with `--update`, its jobs then receive earlier
     /// outputs as inputs, as they would if they ran locally.
     pub merging_command: Option<u64>,
-    /// Whether an update's jobs get the outputs that it has already saved, as the later calls of a program do.
-    pub(crate) sends_current_outputs: bool,
+    /// Whether an update's jobs get the batch's outputs too, as the calls of a program do.
+    pub(crate) sends_outputs: bool,
     /// The run whose outputs are being saved, if another invocation has started it.
     pub earlier_run: Option<String>,
     /// The invocation's start time, in Unix nanoseconds.
@@ -118,7 +118,7 @@ impl SavedOutputs {
             output_dirs: output_dirs.into_iter().map(|dir| canonical(&dir)).collect(),
             is_update,
             merging_command: None,
-            sends_current_outputs: false,
+            sends_outputs: false,
             earlier_run: None,
             started_at: nanoseconds_of(SystemTime::now()),
             state: Arc::default(),
@@ -222,9 +222,8 @@ impl SavedOutputs {
     /// in this invocation's own output directories count: the invocation may be a later pipeline step, which needs the
     /// earlier steps' outputs as inputs.
     pub(super) fn is_batch_output(&self, path: &Path, content: Option<Object>) -> bool {
-        let is_sent = self.sends_current_outputs && self.state().current.contains(path);
         self.batch.is_some()
-            && !is_sent
+            && !self.sends_outputs
             && self.entry(path).is_some_and(|entry| {
                 entry.content == content
                     && self.belongs_to_batch(&entry)

@@ -39,7 +39,7 @@ impl Transaction {
         });
         saved.files = UserFiles::for_new_run(batch);
         saved.files.set_project();
-        saved.sends_current_outputs = true;
+        saved.sends_outputs = true;
         Transaction { run: Arc::clone(&run), saved, expects_files: true, ..Transaction::default() }
     }
 
