@@ -35,9 +35,10 @@ impl CliFixture {
     }
 
     fn run(&self, words: &[impl AsRef<std::ffi::OsStr>], input: &[u8]) -> Output {
-        let file = self.directory.path().join("input");
+        // A file in the jobs' directory would be an edit, after which no run is resumed.
+        let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, input).unwrap();
-        self.command(words).stdin(File::open(file).unwrap()).output().unwrap()
+        self.command(words).stdin(File::open(&file).unwrap()).output().unwrap()
     }
 
     /// Runs a command, asserts its exit code, and returns its stdout and stderr.

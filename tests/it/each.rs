@@ -41,7 +41,9 @@ fn the_same_command_continues_an_interrupted_run_and_only_that() {
     for (name, signal) in [("--batch b", Signal::INT), ("", Signal::KILL)] {
         let fixture = CliFixture::new(&[]);
         let _worker = fixture.worker("2");
-        let line = format!("each -k {name} 'echo {{}} | tee -a ran; test {{}} != bad'");
+        // In a hidden folder, the other run's line is no edit.
+        std::fs::create_dir(fixture.directory.path().join(".log")).unwrap();
+        let line = format!("each -k {name} 'cd .log; echo {{}} | tee -a ran; test {{}} != bad'");
         let (mut first, _input) = start(&fixture, &line, "a\nbad\na\nb\n");
         wait_until("four outputs", || first.stdout.text().lines().count() == 4);
         first.signal(signal);
@@ -50,9 +52,9 @@ fn the_same_command_continues_an_interrupted_run_and_only_that() {
         let (out, output) = fixture.exits(1, &line, "a\nbad\na\nc\na\n");
         assert_eq!(out, "a\nbad\na\nc\na\n");
         assert_contains(&output, "4 OK, 1 failed");
-        assert_eq!(sorted(&fixture.read("ran")), "a a a b bad c other");
+        assert_eq!(sorted(&fixture.read(".log/ran")), "a a a b bad c other");
         fixture.exits(0, &line, "a\n");
-        assert_eq!(sorted(&fixture.read("ran")), "a a a a b bad c other", "a complete run is not continued");
+        assert_eq!(sorted(&fixture.read(".log/ran")), "a a a a b bad c other", "a complete run is not continued");
     }
 }
 

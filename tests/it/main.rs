@@ -41,6 +41,7 @@ mod harness;
 #[cfg(unix)]
 mod history;
 mod http;
+mod interruptions;
 mod job;
 mod lab;
 mod lab_circles;

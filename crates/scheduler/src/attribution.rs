@@ -306,6 +306,7 @@ impl Scheduler {
         let class = job.class();
         self.record_failure(queue, class, site, (fault, &error), Duration::ZERO, now);
         let why = format!("{} returned the job (attempt not counted): {error}", site.label());
+        queue.record_unstarted(attempt);
         queue.fail(number, attempt.attempt, AttemptFailure::Preempted, why, now);
         queue.set_scope(number, PlacementScope::AfterStartFailure);
     }
@@ -349,7 +350,7 @@ impl WorkloadStats {
         let (_, failed_on) = job.running()?;
         let health = &self.health;
         let (fault, lacking) = match cause {
-            Cause::Raised => return Some(false),
+            Cause::Raised | Cause::Interrupted => return Some(false),
             Cause::SetupFailed => (FailureKind::Setup, None),
             // The worker lacks the job's working directory. If the job belongs to a batch and may be retried, treat
             // this as an ordinary failure: retries on other workers will show which of them have the directory.

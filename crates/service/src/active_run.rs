@@ -86,6 +86,7 @@ pub(super) struct ActiveRun {
     pub(super) workspace: Option<Arc<Workspace>>,
     /// The resources granted to the run, if its job has needs.
     pub(super) grant: Option<Arc<mutirao_wire::needs::ResourceGrant>>,
+    created: Instant,
     /// The original deadline, before any extension for setup time or a raised limit.
     deadline: Instant,
     setup_time: Mutex<SetupTime>,
@@ -177,11 +178,13 @@ impl ActiveRun {
     ) -> ActiveRun {
         let timeout = run.timeout;
         let service_limit = max.filter(|max| *max < timeout);
-        let deadline = Instant::now() + service_limit.unwrap_or(timeout);
+        let created = Instant::now();
+        let deadline = created + service_limit.unwrap_or(timeout);
         ActiveRun {
             grant: runs.take_grant(run.run),
             run,
             workspace,
+            created,
             deadline,
             setup_time: Mutex::default(),
             raised: Mutex::new(RaisedLimits {
@@ -538,6 +541,11 @@ impl ActiveRun {
 
     pub(super) fn cause(&self) -> Cause {
         self.state().cause
+    }
+
+    /// The time since the worker began to fetch the run's files, or else to run it.
+    pub(super) fn since_arrival(&self) -> Duration {
+        self.workspace.as_ref().map_or(self.created, |workspace| workspace.created).elapsed()
     }
 
     /// The failure of a stopped run.

@@ -7,7 +7,7 @@ use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mutirao_conventions::time_limits::max_stop_time;
 use mutirao_wire::Json;
@@ -71,6 +71,7 @@ pub trait LocalDataset: std::fmt::Debug + Send + Sync + std::panic::RefUnwindSaf
 pub struct Workspace {
     /// Contains [`JobFiles::dir`], and the spill files for output that is too long for the result.
     pub root: PathBuf,
+    pub(super) created: Instant,
     /// The maximum file size that the master accepts.
     pub(super) max_bytes: u64,
     files: OnceLock<JobFiles>,
@@ -122,6 +123,7 @@ impl Workspace {
     pub fn new(root: PathBuf, max_bytes: u64) -> Workspace {
         Workspace {
             root,
+            created: Instant::now(),
             max_bytes,
             files: OnceLock::new(),
             datasets: OnceLock::new(),

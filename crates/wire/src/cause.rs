@@ -44,6 +44,8 @@ words! {
         /// The worker lacks an environment variable, or the activated software environment, of the terminal from which
         /// the job was submitted. The command did not run.
         NoEnvironment = "NO_ENVIRONMENT",
+        /// The command might have repeated a change that its lost attempt had made in a shared directory.
+        Interrupted = "INTERRUPTED",
         /// The command failed while running in a sandbox.
         Sandboxed = "CONFINED",
         /// The lender preempted the job for one of its own.

@@ -86,7 +86,7 @@ impl WorkerMachine {
             self.out.output(Output::StopRun { run });
             self.hand_back(run, Cause::HandedBack);
         }
-        self.start_waiting_runs();
+        self.start_waiting_runs(now);
         self.tick(now);
     }
 

@@ -22,6 +22,7 @@ use mutirao_state_machine::refusals::{NO_ROOM, SLOTS_BUSY, UNACKNOWLEDGED};
 use mutirao_state_machine::unacked_output::UnackedOutput;
 use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
 use mutirao_wire::cause::Cause;
+use mutirao_wire::command::LostAttempt;
 use mutirao_wire::needs::ResourceGrant;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -68,6 +69,11 @@ impl RunReport {
         let has_cause = !self.status.ok && self.status.attempt.is_some();
         Body::WorkerStatus(Box::new(WorkerStatus { cause: has_cause.then_some(self.cause), ..self.status }))
     }
+}
+
+/// The outcome of an attempt that is returned after it may have started. Its result tells it from a refusal.
+pub(super) fn handed_back(cause: Cause, why: &str) -> Outcome {
+    Outcome::Failed { detail: why.to_owned(), result: Json::new("{}"), retry: true, cause }
 }
 
 /// An attempt or a task that the worker holds.
@@ -134,7 +140,7 @@ pub(super) struct WorkerJobs {
     /// Unacknowledged results for former masters, newest first. They are delivered when the worker rejoins that master.
     stashed: VecDeque<(ServerId, Vec<RunReport>)>,
     pub(super) grace_policy: GracePolicy,
-    /// When each held attempt was accepted. Tracked only in a lab.
+    /// When each held attempt was accepted. Outside a lab, it is tracked only if the attempt has had to wait.
     started_at: BTreeMap<Attempt, Time>,
     /// The number of bytes that the list of `held` attempts takes in an ALIVE message.
     listed_bytes: usize,
@@ -347,7 +353,7 @@ impl WorkerJobs {
     pub(super) fn hand_back(&mut self, run: RunId, cause: Cause, why: &str) -> Option<Box<RunReport>> {
         let attempt = self.runs.get(&run)?.clone();
         self.drop_attempt(&attempt)?;
-        let status = self.refusal(Some(attempt.clone()), cause, why);
+        let status = Box::new(self.status(Some(attempt.clone()), handed_back(cause, why)));
         self.listed_bytes += attempt.job_id.as_str().len() + ATTEMPT_OVERHEAD_BYTES;
         self.held.insert(attempt, HeldAttempt::Done(status.clone()));
         Some(status)
@@ -449,6 +455,15 @@ impl WorkerJobs {
     pub(super) fn record_start(&mut self, attempt: Attempt, now: Time) {
         if self.held.contains_key(&attempt) {
             self.started_at.entry(attempt).or_insert(now);
+        }
+    }
+
+    /// Adds the time for which a run has waited for resources to the age of its job's lost attempt, if it has one.
+    pub(super) fn add_wait(&self, run: &mut Run, now: Time) {
+        if let Some(accepted) = run.attempt.as_ref().and_then(|attempt| self.started_at.get(attempt))
+            && let Some(params) = LostAttempt::after_wait(&run.params, now.since(*accepted))
+        {
+            run.params = params;
         }
     }
 

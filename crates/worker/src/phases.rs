@@ -301,8 +301,7 @@ impl WorkerMachine {
     pub(super) fn report_end(&mut self, run: RunId, mut outcome: Outcome, now: Time) {
         // A shutdown signals the jobs along with their worker, so report the job as handed back rather than failed.
         if self.is_draining() && outcome.cause() == Cause::Terminated && self.jobs.is_job(run) {
-            outcome =
-                Outcome::Failed { detail: DRAINING.to_owned(), result: None, retry: true, cause: Cause::HandedBack };
+            outcome = super::jobs::handed_back(Cause::HandedBack, DRAINING);
         }
         if let Some(usage) = self.ownership.usage() {
             usage.task_ended(now);
@@ -319,7 +318,7 @@ impl WorkerMachine {
             RunEndAction::Task => self.on_task_done(now),
             RunEndAction::Nothing => {}
         }
-        self.start_waiting_runs();
+        self.start_waiting_runs(now);
     }
 
     /// Forwards a run's output to the master. While disconnected, the output is buffered if the master acknowledges

@@ -321,13 +321,13 @@ impl WorkerMachine {
         if let Some(attempt) = self.jobs.release_slots(run) {
             self.pass_slot_on(run, true, now);
             self.report_slot(attempt, SlotReport::Released);
-            self.start_waiting_runs();
+            self.start_waiting_runs(now);
         }
     }
 
     /// Starts a job that was accepted with a reservation, or lets it wait for stopped runs.
     pub(super) fn start_or_wait(&mut self, now: Time) {
-        self.start_waiting_runs();
+        self.start_waiting_runs(now);
         if !self.jobs.reservations.waiting().is_empty() {
             let due = self.jobs.reservations.wait_report_due.get_or_insert(Time::FAR);
             *due = (*due).min(now + FIRST_WAIT_REPORT);
@@ -376,7 +376,7 @@ impl WorkerMachine {
     ) -> Vec<(u64, Arc<ResourceGrant>)> {
         if self.jobs.reservations.set_instances(wanted) {
             self.announce_change(now);
-            self.start_waiting_runs();
+            self.start_waiting_runs(now);
         }
         wanted
             .keys()

@@ -490,7 +490,7 @@ impl WorkerMachine {
         if guest.is_some() || user.is_some() {
             self.record_origin(&attempt, guest, user);
         }
-        if self.jobs.grace_policy == GracePolicy::Growing {
+        if self.jobs.grace_policy == GracePolicy::Growing || matches!(taken, AcceptResult::Reserved) {
             self.jobs.record_start(attempt, now);
         }
         taken
@@ -516,8 +516,9 @@ impl WorkerMachine {
 
     /// Starts the waiting runs whose resources are free now.
     #[inline]
-    pub(super) fn start_waiting_runs(&mut self) {
-        while let Some(run) = self.jobs.next_start() {
+    pub(super) fn start_waiting_runs(&mut self, now: Time) {
+        while let Some(mut run) = self.jobs.next_start() {
+            self.jobs.add_wait(&mut run, now);
             self.out.notice(WorkerNotice::Start(run));
         }
     }

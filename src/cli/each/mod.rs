@@ -208,9 +208,6 @@ fn watch(run: &BatchRun, batch: &BatchName, printer: &ResultPrinter<'_>) -> CliR
             "continuing a run that was interrupted {age} ago: only the remaining jobs will run. To run all jobs \
              again, add --again"
         );
-        if !run.plan.settings().is_private {
-            eprintln!("note: the jobs run in a shared directory, so changes to their files since then cannot be seen");
-        }
         if run.plan.record().is_old() {
             eprintln!(
                 "note: the results reused from that run are up to {} old",
@@ -240,6 +237,7 @@ impl EachArgs {
             stores_limit: self.detach,
             wait: if self.detach { None } else { Some(None) },
             discards_files: !self.files.discard.is_empty(),
+            output_dir: self.output_dir.clone(),
             is_private: !is_shared && !self.job.update,
             ..self.job.settings(self.again, has_inputs, self.workdir.is_none())
         };

@@ -11,6 +11,7 @@
 //!    │ run                                                         results ──> saving
 //!
 //!   plan             configures a run, and finds one to resume;  record: stores a run's progress
+//!   resumed          refuses to keep unobserved jobs after an edit
 //!   command          builds a job's command and needs from the run's options
 //!   run              the steps for every job;  naming: input paths;  written_twice: conflicting outputs
 //!   guards           refuses a name or key that stands for other work
@@ -54,6 +55,7 @@ mod plan;
 pub mod record;
 pub mod relay;
 pub mod results;
+mod resumed;
 mod run;
 pub mod saving;
 pub mod scripts;
@@ -239,6 +241,12 @@ pub enum Error {
          batch's command with --update"
     )]
     InputEdited(BatchName, std::path::PathBuf),
+    /// A resumed run would keep unobserved jobs, and this path has changed since they started.
+    #[error(
+        "nothing was started: {0:?} has changed, so the results of the interrupted run may be stale; add --again to run \
+         all jobs again"
+    )]
+    EditedSinceInterruption(PathBuf),
     /// The batch has this job in `sh`. Keeping it may give another result than bash, and replacing it may repeat an edit.
     #[error(
         "the batch has this job in sh, but the default shell is bash, in which it may do something else; add --shell sh \
@@ -263,6 +271,7 @@ impl Error {
             | Error::KeptJobUnreadable(_)
             | Error::WrittenTwice(..)
             | Error::InputEdited(..)
+            | Error::EditedSinceInterruption(_)
             | Error::RanInSh => AskError::Files(io::Error::other(self)),
         }
     }

@@ -50,6 +50,8 @@ pub struct PlanSettings {
     pub again: bool,
     /// Whether some outputs are left out of the merge, so that a run that has ended with conflicts can be continued.
     pub discards_files: bool,
+    /// The directory in which the caller saves what the jobs print.
+    pub output_dir: Option<PathBuf>,
     /// Whether a user is watching, and can interrupt an update that warns about cancelling work.
     pub is_interactive: bool,
     /// Asks the user a question, and returns whether they agree. `None` if nobody can answer.

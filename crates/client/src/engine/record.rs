@@ -7,6 +7,8 @@
 //!   @lab:9101                                              a master to which jobs were sent
 //!   0,1,3fa9c1d2-7-41                                      an accepted job: its number in the run, its mark, and its id
 //!   =5be1c07a9d3f2e64                                      the digest of an input that the run has read
+//!   &91c0d2e4b7a35f18,7d02be6c41f9a853                     a path that an unobserved job names, and its version, if any
+//!   ~1799520000000000000                                   until then, only jobs had changed files; in ns since 1970
 //!   !                                                      `--halt` has stopped the run
 //!   ?                                                      the run has ended, but its jobs wrote the same files
 //!   +                                                      it can be resumed after more than 20 hours
@@ -17,7 +19,7 @@
 //! same KEY, so that the master deduplicates them. The same applies to jobs recorded in the format of version 0.1. The
 //! record is deleted once every job is accepted or refused, so a file that is submitted daily runs in full each time.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, BufWriter, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -42,6 +44,9 @@ pub(crate) const LONG_RESUME_WINDOW: Duration = Duration::from_secs(300 * 24 * 3
 /// Maximum number of simultaneous runs of the same file that have records.
 const MAX_RUNS: usize = 64;
 
+/// How many named paths a run remembers. Further ones may be recorded several times, and the first line counts.
+const MAX_NAMED: usize = 20_000;
+
 const DIRECTORY: &str = "submissions";
 
 /// The on-disk progress record of one submission run.
@@ -61,6 +66,11 @@ pub struct SubmissionRecord {
     pub inputs: HashSet<u64>,
     /// Whether the interrupted run had read all its inputs.
     pub has_all_inputs: bool,
+    /// The digests of the paths that unobserved jobs name, each with its version before the first of them, if it was a
+    /// file.
+    pub(super) named: HashMap<u64, Option<u64>>,
+    /// When a resumed run has last found no edit, in nanoseconds since 1970.
+    pub(super) checked: i64,
     /// Whether this run records the digests of its inputs.
     records_inputs: bool,
     /// Whether `--halt` stopped the interrupted run.
@@ -156,6 +166,12 @@ impl SubmissionRecord {
                 record.masters.extend(master.parse().ok());
             } else if let Some(input) = line.strip_prefix('=') {
                 record.inputs.extend(u64::from_str_radix(input, 16));
+            } else if let Some((path, version)) = line.strip_prefix('&').and_then(|named| named.split_once(',')) {
+                if let Ok(path) = u64::from_str_radix(path, 16) {
+                    record.named.entry(path).or_insert(u64::from_str_radix(version, 16).ok());
+                }
+            } else if let Some(time) = line.strip_prefix('~') {
+                record.checked = time.parse().unwrap_or_default();
             } else if line == "." {
                 record.has_all_inputs = true;
             } else if line == "?" {
@@ -191,6 +207,7 @@ impl SubmissionRecord {
         self.was_halted = false;
         self.has_conflicts = false;
         self.masters.clear();
+        self.named.clear();
         self.forget_jobs()
     }
 
@@ -206,6 +223,7 @@ impl SubmissionRecord {
         file.set_len(0)?;
         file.rewind()?;
         writeln!(file, "{}", self.run)?;
+        self.named.iter().try_for_each(|(path, version)| write_named(file, *path, *version))?;
         self.masters.iter().try_for_each(|master| writeln!(file, "@{master}"))
     }
 
@@ -246,6 +264,25 @@ impl SubmissionRecord {
         {
             let _: io::Result<()> = writeln!(file, "={input:x}");
         }
+    }
+
+    /// Adds the digest of a path that an unobserved job names, with its `version`, unless an earlier job has named it.
+    pub(super) fn add_named(&mut self, path: u64, version: impl FnOnce() -> Option<u64>) {
+        if self.named.contains_key(&path) {
+            return;
+        }
+        let version = version();
+        if self.named.len() < MAX_NAMED {
+            self.named.insert(path, version);
+        }
+        if let Some((_, file)) = &mut self.file {
+            let _: io::Result<()> = write_named(file, path, version);
+        }
+    }
+
+    /// Records that only the run's jobs have changed files until `time`.
+    pub(super) fn mark_checked(&mut self, time: i64) {
+        self.write_marker(&format!("~{time}"));
     }
 
     /// Records that `--halt` stopped the run, so that its cancelled jobs are not taken as a sign that the user
@@ -318,6 +355,10 @@ impl SubmissionRecord {
             let _: io::Result<()> = file.get_mut().set_len(0).and_then(|()| fs::remove_file(path));
         }
     }
+}
+
+fn write_named(file: &mut impl Write, path: u64, version: Option<u64>) -> io::Result<()> {
+    writeln!(file, "&{path:x},{}", version.map(|version| format!("{version:x}")).unwrap_or_default())
 }
 
 /// The possible record paths for runs of this work.

@@ -147,7 +147,9 @@ impl BatchPlan {
     /// Chooses the master, sends the shared inputs there, and marks the batches as open. No job is changed yet.
     pub fn start(mut self) -> Result<BatchRun, Error> {
         self.settings.stores_limit &= self.settings.max_running > Some(0);
-        let mut run = BatchRun::find_batch(self.choose_master()?, self)?;
+        let master = self.choose_master()?;
+        self.check_resumed_jobs(&master)?;
+        let mut run = BatchRun::find_batch(master, self)?;
         // A refusal must come before the upload.
         run.keep_private(&mut run.plan.options.clone(), None)?;
         run.confirm_update()?;

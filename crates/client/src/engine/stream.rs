@@ -229,6 +229,7 @@ impl BatchRun {
             {
                 *hold = new;
             }
+            submitter.record.add_named_files(&draft.submit);
             match self.add_files(&mut draft).and_then(|()| Ok(EncodedJob::new(keys, mark, *draft, info)?)) {
                 Ok(job) => submitter.add(job)?,
                 Err(error) => source.on_rejected(error),

@@ -199,6 +199,7 @@ impl<T> JobSubmitter<T> {
             let maybe_submitted = std::mem::take(&mut self.maybe_submitted);
             self.find_keys(&maybe_submitted);
             self.record.add_master(self.exchange.address());
+            self.record.flush();
             self.send()?;
             self.record.flush();
         }

@@ -44,9 +44,12 @@ impl JobHandler<'_> {
             loans.on_job_done(&ack.worker, now);
         }
         let mut changed = None;
-        if let &Outcome::Failed { ref detail, retry: true, cause, .. } = &outcome
+        if let &Outcome::Failed { ref detail, ref result, retry: true, cause } = &outcome
             && (cause.is_refusal() || cause == Cause::DiskFull)
         {
+            if result.is_none() {
+                self.queue.record_unstarted(&attempt);
+            }
             let loss = AttemptLoss::from_time_limit(cause).unwrap_or(AttemptLoss::HandedBack);
             match cause.is_refusal() {
                 true => self.queue.on_attempt_lost(&attempt, loss, detail, now),
@@ -137,6 +140,12 @@ impl JobHandler<'_> {
             {
                 *result = marked;
             }
+        }
+        // A command that was stopped or killed fails with what it has printed.
+        if let Outcome::Failed { result: Some(_), retry, cause, .. } = &outcome
+            && (*retry || *cause == Cause::Terminated)
+        {
+            self.queue.record_cut_short(attempt);
         }
         if let Some(finish) = self.queue.retry_if_limits_raised(attempt, worker, &outcome, now) {
             return finish;

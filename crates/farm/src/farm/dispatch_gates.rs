@@ -95,8 +95,7 @@ impl Farm {
         }
         let Some(running) = worker.running.get_mut(attempt) else { return };
         running.gate = None;
-        running.started = self.now;
-        let order = running.assignment.clone();
+        let order = running.send_late(self.now);
         let move_order = worker.undelivered_move().filter(|_| !worker.awaits_disk());
         if let Some(order) = order {
             self.send_job(key, link, order);

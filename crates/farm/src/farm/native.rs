@@ -231,10 +231,7 @@ impl Farm {
                 }
                 // The worker claimed this attempt when it connected, and has since dropped it.
                 (None, _) => lost.push((attempt.clone(), AttemptLoss::HandedBack, "no longer has the job")),
-                (Some(order), Some(WorkerProcessHistory::Same)) => {
-                    running.started = self.now;
-                    to_resend.push(order.clone());
-                }
+                (Some(_), Some(WorkerProcessHistory::Same)) => to_resend.extend(running.send_late(self.now)),
                 (Some(_), None) => {}
             }
         }

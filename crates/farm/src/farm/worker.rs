@@ -94,6 +94,16 @@ impl AssignedAttempt {
         AssignedAttempt { assignment, started, ..AssignedAttempt::default() }
     }
 
+    /// Restarts the attempt's time, because its assignment is sent only now, and returns that assignment.
+    pub(super) fn send_late(&mut self, now: Time) -> Option<Arc<JobOrder>> {
+        let waited = now.since(std::mem::replace(&mut self.started, now));
+        let order = self.assignment.as_mut()?;
+        if let Some(params) = mutirao_wire::command::LostAttempt::after_wait(&order.params, waited) {
+            Arc::make_mut(order).params = params;
+        }
+        Some(order.clone())
+    }
+
     pub(super) fn mark_as_guest(&mut self, origin: mutirao_loans::slots::GuestOrigin) {
         self.is_guest = true;
         self.user = origin.user.map(Into::into);

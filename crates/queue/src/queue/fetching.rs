@@ -76,7 +76,9 @@ impl Queue {
         let attempt = Attempt { job_id: self.id(number), attempt: nth };
         let slow = if fetch.is_preparing { "its setup was slow" } else { "its files were slow to arrive" };
         let reason = format!("{slow}, so the job was requeued before it started");
-        self.out.notice(QueueNotice::Unwanted { attempt, worker: worker.clone(), reason: reason.clone() });
+        let worker = worker.clone();
+        self.record_unstarted(&attempt);
+        self.out.notice(QueueNotice::Unwanted { attempt, worker, reason: reason.clone() });
         self.fetching.remove(&number);
         self.table.change(number, |job| job.retry_history_mut().was_taken_over = true);
         self.fail(number, nth, AttemptFailure::Preempted, reason, now);

@@ -26,6 +26,7 @@ use mutirao_wire::{JobStatus, JobView, ServerId};
 use super::LogLevel;
 use super::disk::WriteKind;
 use super::job::{ActiveAttempt, Job, JobState};
+use super::lost_attempts::ReturnedWorkers;
 use super::report::QueueReport;
 use super::signed_time::SignedTime;
 use super::state_machine::{AttemptFailure, Queue};
@@ -63,6 +64,7 @@ pub(super) struct HeldJobs {
     multi_job_workers: BTreeSet<ServerId>,
     /// The number and start time of each attempt that was running before the restart.
     pub(super) restored_attempts: BTreeMap<JobNumber, (u32, SignedTime)>,
+    returned: ReturnedWorkers,
     /// When to next look for running attempts to persist. Only meaningful while attempts are running.
     next_check: Time,
 }
@@ -175,6 +177,9 @@ impl Queue {
     /// Releases the jobs still held for a worker, once it has reconnected and claimed its running attempts.
     /// The worker did not claim these jobs, so it is not running them. Returns whether there were any.
     pub fn on_worker_returned(&mut self, worker: &ServerId, process: WorkerProcessHistory, now: Time) -> bool {
+        if !self.holds.jobs.is_empty() {
+            self.holds.returned.add(process);
+        }
         let Some(numbers) = self.holds.by_worker.get(worker).cloned() else { return false };
         for number in numbers {
             self.release(number, Some(process), now);
@@ -200,8 +205,12 @@ impl Queue {
             (Some(worker), None) => format!("worker {worker} did not reconnect in time after a restart of this master"),
             (None, _) => "no worker reconnected with the job".to_owned(),
         };
+        let are_all_back = self.holds.returned == ReturnedWorkers::Intact && self.holds.by_worker.is_empty();
         self.remove_from_index(number);
         self.table.change(number, |job| {
+            if worker.is_some() || !are_all_back {
+                job.mark_lost();
+            }
             // Clamp to the current time, because the wall clock may have been set back.
             job.state = JobState::Queued;
             job.since = since.min(SignedTime::at(now));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use mutirao_state_machine::time_requirement::TimeRequirement;
 use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, Output, QueueConfig, StoredJob, StoredState};
-use mutirao_wire::command::without_terminal;
+use mutirao_wire::command::{CommandSummary, without_terminal};
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobStatus, JobTask, Needs, StoredOptions, Submit};
@@ -75,6 +75,9 @@ impl Queue {
                 job.attempt = attempt;
                 job.uncounted = spared;
                 job.resumable = attempt > 0 && !job.has_replicated_files();
+                if attempt >= job.first_attempt().max(1) {
+                    job.mark_lost();
+                }
                 if attempt > 0 {
                     let until = now.before(state_age).after(job.retry_delay(self.config.retry_pause, attempt));
                     job.since = if until > now { until } else { job.since };
@@ -86,6 +89,10 @@ impl Queue {
                 job.attempt = attempt;
                 let wait = self.restore_unreachable(number, &mut job, &worker, now.before(state_age), now);
                 self.holds.hold(number, &mut job, &worker, wait, now);
+                // A first attempt without a worker may only have been reserved, which shows when its hold ends.
+                if attempt > 1 || !worker.is_empty() || job.is_replica() || !self.holds.contains(number) {
+                    job.mark_lost();
+                }
                 if !worker.is_empty() {
                     self.holds.restored_attempts.insert(number, (attempt, now.before(state_age)));
                 }
@@ -141,6 +148,9 @@ impl Queue {
         }
         if submit.timeout == Some(self.config.job_timeout) && self.config.job_timeout < mutirao_wire::MAX_JOB_TIME {
             extras.get_or_insert_default().stored.is_limit_stated = true;
+        }
+        if submit.attempts > Some(1) && CommandSummary::of(&submit.params).specifies_dir {
+            extras.get_or_insert_default().stored.are_attempts_stated = true;
         }
         if let Some(extras) = &mut extras {
             extras.stored.options.fit_row(&submit.params);

@@ -45,6 +45,7 @@ mod job;
 mod job_classes;
 mod job_control;
 mod list;
+mod lost_attempts;
 #[cfg(test)]
 mod model;
 mod past_waits;

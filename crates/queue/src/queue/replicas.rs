@@ -419,6 +419,10 @@ impl Queue {
                 job.resumable = false;
                 job.reset_start_state();
                 job.started_remotely = started_remotely;
+                // A finished job becomes a waiting one only if a user retries it.
+                if started_remotely || attempt > 0 && !status.is_ended() {
+                    job.mark_lost();
+                }
             }
             // Only the master on which the job finished adds it to its history and events.
             job.is_unreported = unreported;

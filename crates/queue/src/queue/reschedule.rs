@@ -121,6 +121,7 @@ impl Queue {
         if identity.is_some() {
             stored.options.identity = identity.cloned();
             stored.submitted = None;
+            stored.are_attempts_stated = schedule.attempts > Some(1) && job.has_shared_directory();
         } else {
             stored.submitted.get_or_insert_with(|| Box::new(job.schedule()));
         }

@@ -30,6 +30,10 @@ pub struct RetryHistory {
     /// The number of the last attempt that was given permission to start its command, after its input files had
     /// arrived.
     pub(super) confirmed_attempt: u32,
+    /// Whether an attempt of a command in a shared directory may have been cut short.
+    pub(super) has_lost_attempt: bool,
+    /// The number of the last attempt of such a command that is known not to have started.
+    pub(super) unstarted_attempt: u32,
     pub was_taken_over: bool,
     pub oom_retry: Option<OomRetry>,
     pub(super) preemptions: super::preemption::PreemptionHistory,

@@ -122,7 +122,9 @@ impl Queue {
     #[inline]
     pub fn start(&mut self, number: JobNumber, worker: &ServerId, now: Time) -> Option<JobOrder> {
         let attempt = self.begin_attempt(number, worker, now)?;
-        self.order_for(number, attempt)
+        let mut order = self.order_for(number, attempt)?;
+        self.tell_of_lost_attempt(self.table.get(number)?, &mut order, now);
+        Some(order)
     }
 
     /// Makes a waiting job run on `worker`, and returns the number of the attempt.
@@ -139,6 +141,10 @@ impl Queue {
                 || job.past_wait == super::past_waits::PastWait::Resumed
             {
                 job.past_wait = cause;
+            }
+            // Neither a backup nor a replica shows every start.
+            if job.attempt < unused || job.attempt == 0 && job.is_replica() {
+                job.mark_lost();
             }
             if job.attempt < unused {
                 job.begin_round_after(unused);

@@ -243,14 +243,24 @@ impl Queue {
         // With `retry_on_exit`, retry a failed command unless this was its last attempt. The job then ends as NOK
         // instead of being buried, and keeps its output.
         let will_retry = job.options().is_some_and(|options| options.retry_on_exit) && nth < job.attempt_limit();
+        let will_retry = will_retry && outcome.cause() != Cause::Interrupted;
         let (status, result, reason) = match outcome {
             Outcome::Ok(result) => (JobStatus::Ok, Some(result), None),
             Outcome::Failed { detail, result, retry: false, cause } if !will_retry => {
                 // Only these causes are useful to clients. The others describe the attempt rather than the job.
                 let is_kept = matches!(
                     cause,
-                    Cause::SetupFailed | Cause::Raised | Cause::NoDirectory | Cause::NoDataset | Cause::NoEnvironment
+                    Cause::SetupFailed
+                        | Cause::Raised
+                        | Cause::NoDirectory
+                        | Cause::NoDataset
+                        | Cause::NoEnvironment
+                        | Cause::Interrupted
                 ) && self.classes.is_command(job.class);
+                let detail = match job.earlier_failure() {
+                    Some(earlier) if cause == Cause::Interrupted => format!("{detail}. The earlier attempt: {earlier}"),
+                    _ => detail,
+                };
                 (JobStatus::Nok, result, Some((if is_kept { cause } else { Cause::Other }, truncate_reason(detail))))
             }
             Outcome::Failed { detail, result, .. } => {
@@ -471,6 +481,10 @@ impl Queue {
         }
         self.remove_from_index(number);
         self.table.change(number, |job| {
+            let is_reported = matches!(failure, AttemptFailure::Reported(_) | AttemptFailure::WorkerSuspected);
+            if !is_reported && job.may_have_run(nth) {
+                job.mark_lost();
+            }
             job.attempt = nth;
             job.reset_start_state();
             if is_uncounted {

@@ -163,6 +163,7 @@ impl Queue {
         self.table.change(number, |job| {
             if job.attempt == 0 {
                 job.mark_uncounted(1);
+                job.mark_lost();
             }
         });
         Some(successor)

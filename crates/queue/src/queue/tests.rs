@@ -23,6 +23,7 @@ mod changes;
 mod dependencies;
 mod disk;
 mod listing;
+mod lost_attempts;
 mod order;
 mod records;
 mod reschedule;

@@ -9,6 +9,7 @@ mod outputs;
 mod overuse;
 mod project;
 mod refreshes;
+mod repeats;
 mod residents;
 mod sandbox_dirs;
 mod slurm;
@@ -238,6 +239,7 @@ fn run(
 ) -> Result<Value, Failure> {
     context.0.check_start()?;
     prepared.observe(layout, spec, context);
+    prepared.guard(spec, context)?;
     let outcome = datasets::with_job_datasets(context, &mut || {
         let _added = layout.map(ProjectLayout::complete).transpose()?;
         run_to_result(prepared, spec.stdin.as_deref(), context)
@@ -261,7 +263,7 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
     let file = file.map_err(|error| Failure::broken(format!("cannot read the input: {error}")))?;
     let mut outputs = OutputCollector::new(context);
     outputs.warn(&prepared.warnings);
-    if prepared.observer.is_some() {
+    if prepared.is_reported {
         outputs.reserved += crate::observation::RESERVED_BYTES;
     }
     if let Some(sandbox) = sandbox.filter(|sandbox| sandbox.reruns_on_violation()) {
@@ -274,11 +276,12 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
         true => withheld_input::watch(context, |file| execute(prepared, Some(file), None, &mut outputs)),
         _ => execute(prepared, file, input, &mut outputs).map(|end| (end, false)),
     };
-    let (mut end, has_missed_input) = end
+    let (end, has_missed_input) = end
         .map_err(|error| start_failure(&command.get_program().to_string_lossy(), &error, sandbox.is_some(), context))?;
-    let observation = end.observed.as_mut().map(|findings| std::mem::take(&mut findings.observation));
     let mut outcome = judge(prepared, &end, has_missed_input, outputs);
-    if let Some(mut observation) = observation {
+    if prepared.is_reported
+        && let Some(mut observation) = end.observed.map(|findings| findings.observation)
+    {
         // The command has not opened its standard input itself.
         observed::add_input(&mut observation, stdin_path.as_deref(), context);
         observed::report(observation, &mut outcome, context);
@@ -312,6 +315,9 @@ fn judge(
     let status = end.status.filter(|_| !end.stopped && end.excess_memory.is_none() && end.exceeded_limit.is_none());
     let result = outputs.result(status, end);
     let spill_error = outputs.spill_truncated(&result).filter(|_| context.files().is_some());
+    if let Some(failure) = end.observed.as_ref().and_then(|findings| prepared.guard_failure(findings, context)) {
+        return Err(failure.with(outputs.result(None, end)));
+    }
     if has_missed_input {
         return Err(Failure::refused(MISSED_INPUT).with(outputs.result(None, end)));
     }
@@ -463,7 +469,7 @@ fn execute(
     let (tree, waiter) = prepared.spawn(streams, options)?;
     let tree = Arc::new(tree);
     let to_stop = Arc::clone(&tree);
-    outputs.observed_tree = prepared.observer.is_some().then(|| Arc::downgrade(&tree));
+    outputs.observed_tree = prepared.is_reported.then(|| Arc::downgrade(&tree));
     outputs.context.0.set_tree(&tree);
     outputs.context.0.allow_raise(&tree);
     let to_protect = checkpoint.clone();

@@ -22,6 +22,7 @@ impl PreparedCommand {
     pub(super) fn observe(&mut self, layout: Option<&ProjectLayout<'_>>, spec: &CommandSpec, context: &Context) {
         if spec.observes() && self.is_observable() {
             self.observer = self.observer_spec(layout, context);
+            self.is_reported = self.observer.is_some();
         }
     }
 

@@ -46,6 +46,10 @@ pub(super) struct PreparedCommand {
     pub(super) places: Arc<JobPlaces>,
     /// The terminal's variables, with the internal ones.
     pub(super) inherited: Option<InheritedVariables>,
+    /// Whether the client gets the observer's report. A command that is only guarded has none.
+    pub(super) is_reported: bool,
+    /// Whether the command follows a lost attempt, and fails if the observer may have missed a change.
+    pub(super) needs_whole_guard: bool,
     /// The GPU units that are hidden from the command. `None` if something else decides which it sees.
     pub(super) hidden_cards: Option<Vec<u32>>,
     /// `None` for the worker's umask.
@@ -70,6 +74,8 @@ impl PreparedCommand {
             observer: None,
             places: Arc::default(),
             inherited: None,
+            is_reported: false,
+            needs_whole_guard: false,
             hidden_cards: None,
             umask: None,
             lacks_input: false,

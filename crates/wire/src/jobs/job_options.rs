@@ -85,6 +85,8 @@ declare! {
         pub cut_short: Option<super::time_left::TimeLimitLosses> = "CUT_SHORT",
         /// `LIMIT_STATED`: the user set the time limit explicitly, although it equals the master's default.
         pub is_limit_stated: bool = "LIMIT_STATED" as Sparse,
+        /// `ATTEMPTS_STATED`: the user has asked for several attempts of a command in a shared directory.
+        pub are_attempts_stated: bool = "ATTEMPTS_STATED" as Sparse,
         /// `STARTED_WITH`: the original limits of an attempt whose limits were changed while it ran.
         pub started_with: Option<Box<super::schedule::AttemptLimits>> = "STARTED_WITH",
         /// `SUBMITTED`: the original scheduling options, from which `IDENTITY` was computed. Set only if `RETRY` or

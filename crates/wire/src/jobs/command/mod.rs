@@ -10,6 +10,7 @@
 //!   check          validation on the worker, and its error messages
 //!   summary        the members that a master reads, and those that it adds to an assignment
 //!   implied_needs  what the members require of a worker
+//!   lost_attempt   the member that a master adds after an attempt was cut short
 //!   encodings      values embedded in other members, and encodings that stored digests depend on
 //! ```
 //!
@@ -26,6 +27,7 @@
 mod check;
 mod encodings;
 mod implied_needs;
+mod lost_attempt;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -35,6 +37,7 @@ use std::ops::Not;
 use std::time::Duration;
 
 pub use implied_needs::{ImpliedNeeds, UnmetNeed};
+pub use lost_attempt::LostAttempt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -50,6 +53,7 @@ use super::project::ProjectSpec;
 use super::setup::SetupSpec;
 use super::terminal::{DirectoryId, TerminalSnapshot};
 use crate::Json;
+use crate::shell::{Shell, quoted_line};
 
 /// The environment variable that tells a command whether it is sandboxed: `1` or `0`. A job cannot override it.
 pub const SANDBOXED_VARIABLE: &str = "JOB_CONFINED";
@@ -133,6 +137,9 @@ pub struct CommandSpec {
     /// one slot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub threads: Option<u64>,
+    /// The master adds this for a command with `dir` if an earlier attempt may have been cut short.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost_attempt: Option<LostAttempt>,
     /// The master's time zone and locale variables. The master adds them for a job that runs in a neighbour's cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub locale: Option<BTreeMap<String, String>>,
@@ -216,6 +223,7 @@ impl From<Value> for CommandSpec {
             plain: read(&source["plain"]),
             wants_origin: read(&source["wants_origin"]),
             threads: read(&source["threads"]),
+            lost_attempt: read(&source["lost_attempt"]),
             locale: source["locale"].as_object().map(|members| members.iter().filter_map(text_of).collect()),
             time_limit: source["env"][encodings::TIME_LIMIT_VARIABLE].as_str().and_then(encodings::time_limit),
             caller_dir: resident
@@ -307,6 +315,16 @@ impl CommandSpec {
     /// The command's arguments and shell line, whichever are set.
     pub fn texts(&self) -> impl Iterator<Item = &str> {
         self.command.iter().chain(&self.line).map(String::as_str)
+    }
+
+    /// The line that the command gives to a shell, or else its words as such a line.
+    pub fn shell_line(&self) -> String {
+        let words = Vec::from_iter(self.command.iter().map(String::as_str));
+        match (&self.line, Shell::from_command(&words)) {
+            (Some(line), _) => line.clone(),
+            (None, Some((_, [line]))) => (*line).to_owned(),
+            (None, _) => quoted_line(&words),
+        }
     }
 
     /// Every string in the parsed `PARAMS`, also under unknown keys, except for the names of required outputs.

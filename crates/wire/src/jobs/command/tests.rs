@@ -13,7 +13,7 @@ fn complete_params() -> Value {
         "checkpoints": ["c"], "datasets": ["d"], "datasets_in_place": {"/d": "1"},
         "setup": {"command": ["make"], "name": "n"}, "conda": {"id": "i"}, "python": "3.11",
         "resident": {"key": "k", "request": "r"}, "threads": 1, "locale": {"TZ": "UTC"},
-        "may_exceed_memory": true, "wants_origin": true, "plain": true,
+        "may_exceed_memory": true, "wants_origin": true, "plain": true, "lost_attempt": {"age_ms": 1},
     })
 }
 
