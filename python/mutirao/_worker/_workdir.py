@@ -104,9 +104,10 @@ class Place:
         self._setup = setup
         self._modules = modules
         self._is_confined = _sandbox.IS_CONFINED
-        # The directory with the worker's own files, and whether the home is one of them, which stands for the caller's.
         self.of_worker = os.path.dirname(os.path.dirname(setup))
-        self.has_private_home = self._is_confined or is_within(os.path.expanduser("~"), self.of_worker)
+        # Whether the worker has made the home, which then stands for the caller's.
+        scratch = os.path.dirname(os.environ["RESIDENT_DIR"])
+        self.has_private_home = self._is_confined or is_within(os.path.expanduser("~"), scratch)
         # With the level between them, `..` is not the home of a confined process.
         self._substitute = os.path.join(os.path.realpath(os.environ["RESIDENT_DIR"]), "calls", "work")
         self._has_inputs = bool(os.environ.pop("MUTIRAO_HAS_INPUTS", ""))
