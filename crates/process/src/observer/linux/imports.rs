@@ -110,7 +110,8 @@ fn continues_search(thread: i32, listed: &Path, next: &Path) -> bool {
         return next.ancestors().nth(2) == Some(listed);
     }
     let read = |name| fs::read(format!("/proc/{thread}/{name}")).unwrap_or_default();
-    let (arguments, variables) = (read("cmdline"), read("environ"));
+    let arguments = read("cmdline");
+    let variables = read("environ");
     let variable = |name: &[u8]| variables.split(|byte| *byte == 0).find_map(|entry| entry.strip_prefix(name));
     let words = || arguments.split(|byte| *byte == 0).skip(1);
     // These leave out the script's directory, so that a search begins where it would otherwise continue.

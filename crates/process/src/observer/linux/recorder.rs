@@ -413,7 +413,8 @@ impl Recorder {
                 } else {
                     // The call has failed or changed nothing, so its outcome has depended on what is there.
                     used.tested |= !after.is_missing() && !used.appended;
-                    (used.written, used.appended) = (false, false);
+                    used.written = false;
+                    used.appended = false;
                     if after.is_missing() && is_replaced && !used.is_input() {
                         temporary.insert(path.clone());
                     }
