@@ -19,10 +19,46 @@ fn each_part_is_appended_in_place_and_an_undo_leaves_the_users_lines() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn parts_of_a_new_or_empty_file_are_merged_and_undone_one_by_one() {
+    let project = MergeProject::new();
+    project.sh(0, "touch empty; ln empty ../link; echo ': >> new; test $1 = - || echo $1 | tee -a empty >> new' > log");
+    project.sh(0, "$M --batch n 'sh log {}' ::: x - y z");
+    assert_eq!(project.sh(0, "cat new ../link"), "x y z x y z");
+    project.sh(0, "$0 batch undo n; test ! -e new; test ! -s empty");
+    project.sh(0, "$0 batch undo n --redo; echo mine >> new; $0 batch undo n");
+    assert_eq!(project.sh(0, "cat new empty"), "mine");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn an_update_appends_to_a_new_file_once_and_replaces_a_file_of_one_job() {
+    let project = MergeProject::new();
+    let update = "$M --batch u --update 'sh fit {}' :::";
+    project.sh(0, &format!("echo 'echo $1 >> all' > fit; {update} x; {update} x y; {update} x y z; {update} x y z"));
+    assert_eq!(project.sh(0, "cat all"), "x y z");
+    let update = "$M --batch v --update 'sh own {}' ::: x y";
+    project.sh(0, &format!("for n in 1 2; do echo \"echo $n >> \\$1.out\" > own; {update}; {update}; done"));
+    assert_eq!(project.sh(0, "cat x.out y.out"), "2 2");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn an_append_that_may_depend_on_the_file_conflicts() {
+    let project = MergeProject::new();
+    project.sh(0, "echo 1 > count; echo 1 > copied; echo '(echo 1; echo $1) > copied' > copy");
+    for line in ["echo {} $(wc -l < count) >> count", "test -e new || echo {} >> new", "sh copy {}"] {
+        assert_contains(&project.sh(1, &format!("$M '{line}' ::: 5 6")), "conflicting changes");
+    }
+    assert_contains(&project.sh(1, "$M '(echo n; echo {}) >> table' ::: 5 6"), "may be a header");
+    assert_eq!(project.sh(0, "cat count new copied table"), "1 5 1 5 1 5 n 5");
+}
+
+#[test]
 fn what_may_be_no_append_conflicts() {
     let project = MergeProject::new();
-    project.sh(0, "touch empty; printf 1 > total; echo 'printf 1$1 > total' > add");
-    for line in ["echo {} >> empty", "(echo 1; echo {}) > a", "sh add {}", "echo {} >> b; chmod +x b"] {
+    project.sh(0, "printf 1 > total; echo 'printf 1$1 > total' > add");
+    for line in ["(echo 1; echo {}) > a", "sh add {}", "echo {} >> b; chmod +x b"] {
         assert_contains(&project.sh(1, &format!("$M '{line}' ::: 5 6")), "conflicting changes");
     }
     assert_contains(&project.sh(1, r#"$M ::: "echo mine > $PWD/d/c; echo job >> d/c""#), "since they were sent");

@@ -76,8 +76,8 @@ fn the_project_ends_up_as_after_a_loop() {
 #[test]
 fn a_job_that_conflicts_with_another_is_not_merged_at_all() {
     let project = MergeProject::new();
-    let output = project.sh(1, "$M 'cat {} >> log; echo x >> count; rm {}' ::: a b");
-    for part in [r#"conflicting changes to "log""#, r#"a counter in "count""#, "2 OK (1 not saved), 0 failed"] {
+    let output = project.sh(1, "$M 'cat {} > log; echo x >> count; rm {}' ::: a b");
+    for part in [r#"conflicting changes to "log""#, r#""count""#, "2 OK (1 not saved), 0 failed"] {
         assert_contains(&output, part);
     }
     assert_eq!(project.sh(0, "cat log .mutirao-conflicts/*/log b"), "1 2 2");
@@ -89,11 +89,11 @@ fn a_job_that_conflicts_with_another_is_not_merged_at_all() {
 #[ignore = "extended suite: .ci/run ignored"]
 fn identical_changes_by_several_jobs_are_never_silently_merged() {
     let project = MergeProject::new();
-    project.sh(0, "echo 'echo $(($(cat a) + 1)) > a' > count; echo 'echo x >> new' > append");
-    assert_contains(&project.sh(1, "$M 'echo x | tee -a log # {}' ::: 1 2"), r#"a counter in "log""#);
+    project.sh(0, "echo 'echo $(($(cat a) + 1)) > a' > count; echo 'echo x > new' > write");
+    assert_contains(&project.sh(1, "$M 'echo x | tee -a log # {}' ::: 1 2"), r#""log", which was new"#);
     assert_contains(&project.sh(1, "$M 'sh count' ::: 1 2"), r#"a counter in "a""#);
     assert_contains(
-        &project.sh(0, "$M 'sh append' ::: 1 2"),
+        &project.sh(0, "$M 'sh write' ::: 1 2"),
         r#"warning: several jobs wrote the same contents to "new""#,
     );
     assert!(!project.sh(0, "$M 'echo 7 > b # {}' ::: 1 2").contains("several"));

@@ -213,6 +213,11 @@ impl SavedOutputs {
         }
     }
 
+    /// Whether this update has saved the file at this canonical path, or has found it up to date.
+    pub(super) fn is_current(&self, path: &Path) -> bool {
+        self.state().current.contains(path)
+    }
+
     /// Whether the inputs of the invocation may overlap with outputs.
     pub(super) fn may_overlap_inputs(&self) -> bool {
         self.is_update || !self.output_dirs.is_empty()

@@ -9,6 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use mutirao_files::local::set_modified;
 use mutirao_files::{Object, ObjectHasher};
@@ -18,7 +19,9 @@ use serde::{Deserialize, Serialize};
 use super::directory::{DirEntry, OpenOptions};
 use super::log::{AppendedPart, FileChange, InPlaceChange, UndoLogLine};
 use super::records::journal_of;
-use super::{FileVersion, OldVersionPolicy, UserFiles, canonical, locked, open_for_change, trash};
+use super::{
+    Destination, FileVersion, OldVersionPolicy, PartialFile, UserFiles, canonical, locked, open_for_change, trash,
+};
 use crate::json_lines::{self, Journal};
 
 /// A part of up to this size is appended with one write, so that no other writer's lines get into it.
@@ -56,6 +59,20 @@ impl AppendedParts {
     /// Reads the ledger of a canonical path, for commands in the current directory.
     pub(crate) fn of(path: &Path) -> AppendedParts {
         AppendedParts::read(&canonical(Path::new(".")), path)
+    }
+
+    /// The state and the content of one job's part in the file at a canonical path, whose version is `found`.
+    pub(crate) fn find(path: &Path, job: &str, found: FileVersion) -> Option<(PartState, Object)> {
+        let ledger = ledger_path(&canonical(Path::new(".")), path).and_then(fs::read).ok()?;
+        let known = AppendedParts::replay_for(job, path, &ledger);
+        let part = known.parts.get(job)?.as_ref()?;
+        Some((known.look_for(part, found), part.content))
+    }
+
+    /// Like [`AppendedParts::replay`], but spares each new job of a large batch the parsing of all the others' lines.
+    fn replay_for(job: &str, path: &Path, ledger: &[u8]) -> AppendedParts {
+        let is_recorded = memchr::memmem::find(ledger, job.as_bytes()).is_some();
+        AppendedParts::replay(path, if is_recorded { ledger } else { &[] })
     }
 
     pub(super) fn read(directory: &Path, path: &Path) -> AppendedParts {
@@ -137,7 +154,9 @@ impl Ledger {
     fn lock(directory: &Path, path: &Path) -> (Ledger, Vec<u8>) {
         let mut content = Vec::new();
         let mut open = |ledger: PathBuf| {
-            if !ledger.exists() {
+            // Each job of a batch may have a file of its own.
+            static HAS_EXPIRED: AtomicBool = AtomicBool::new(false);
+            if !ledger.exists() && !HAS_EXPIRED.swap(true, Ordering::Relaxed) {
                 for other in ledger.parent().into_iter().flat_map(fs::read_dir).flatten().flatten() {
                     let _: io::Result<bool> = json_lines::expire(&other.path(), trash::LIFETIME);
                 }
@@ -164,14 +183,34 @@ impl UserFiles {
         self.append_part(path, &source, &AppendedPart { job: self.job.clone().unwrap_or_default(), at: from, content })
     }
 
+    /// Like [`UserFiles::install`], but appends the content to an empty file, so that it can be cut out again after
+    /// other parts have joined it.
+    pub(crate) fn install_as_part(
+        &self,
+        part: PartialFile,
+        old: FileVersion,
+        retention: OldVersionPolicy,
+    ) -> io::Result<Option<PathBuf>> {
+        let source = part.hidden().ok_or(ErrorKind::NotFound)?;
+        let stamp = FileStamp::at(source)?;
+        if stamp.mode & 0o200 == 0 {
+            return self.install(part, old, retention);
+        }
+        let path = &part.destination().path;
+        let mut empty = self.begin(Destination::at(path.clone(), "empty"), 0)?;
+        empty.complete(None, |_, _| stamp.mode)?;
+        let kept = self.install(empty, old, retention)?;
+        self.append(path, source, 0)?;
+        set_modified(&open_for_change(path)?.open(OpenOptions::new().write(true))?, stamp.modified_nanoseconds());
+        Ok(kept)
+    }
+
     /// Appends the part that is in `source`.
     fn append_part(&self, path: &Path, source: &File, part: &AppendedPart) -> io::Result<FileVersion> {
         let (mut ledger, recorded) = Ledger::lock(&self.directory(), path);
         let mut file = open_for_change(path)?.open(OpenOptions::new().read(true).append(true))?;
         let before = FileStamp::of(&file.metadata()?);
-        // The search spares each job of a large batch the parsing of all the others' lines.
-        let is_recorded = memchr::memmem::find(&recorded, part.job.as_bytes()).is_some();
-        let mut earlier = AppendedParts::replay(path, if is_recorded { &recorded } else { &[] });
+        let mut earlier = AppendedParts::replay_for(&part.job, path, &recorded);
         let mut written = 0;
         if let Some(earlier) = earlier.parts.remove(&part.job).flatten().filter(|it| it.content == part.content) {
             if earlier.is_in(&file) {

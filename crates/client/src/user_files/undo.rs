@@ -286,7 +286,7 @@ pub(crate) fn take_back(
     needed.retain(|path| {
         let Some(history) = histories.get(path.as_path()) else { return true };
         let reached = reversals.get(path.as_path()).map_or_else(|| FileVersion::at(path), |it| it.change.old);
-        if let Some(replacement) = history.iter().find(|change| change.in_place.is_none()) {
+        if let Some(replacement) = history.iter().find(|change| change.in_place.is_none() && !creates_empty(change)) {
             return !replacement.old.matches(reached);
         }
         let known = AppendedParts::read(&directory, path);
@@ -417,6 +417,11 @@ fn revert(files: &UserFiles, changes: &[FileChange], moved: &[FileChange]) -> Un
         if earlier.is_empty() && path.symlink_metadata().is_err() {
             report.lost.push(path.to_owned());
         } else if revert_in_place(files, path, latest, &mut report) {
+            // A file that a job has started with its part stays for the lines of others.
+            let has_lines = || path.metadata().is_ok_and(|found| found.len() > 0);
+            if matches!(earlier, [first] if creates_empty(first)) && !latest.is_empty() && has_lines() {
+                continue;
+            }
             replacements.extend(earlier.iter().copied().cloned());
             earliest.push((path, earlier[..earlier.iter().position(is_replacement).unwrap_or(0)].to_vec()));
         }
@@ -436,6 +441,10 @@ fn revert(files: &UserFiles, changes: &[FileChange], moved: &[FileChange]) -> Un
     report.restored.retain(|restored| seen.insert(restored.path.clone()));
     report.restored.sort_by(|one, other| one.path.cmp(&other.path));
     UndoReport { removed, ..report }
+}
+
+fn creates_empty(change: &FileChange) -> bool {
+    change.old == FileVersion::Absent && matches!(change.new, FileVersion::File(content, _) if content.size == 0)
 }
 
 /// Returns whether the changes are reverted now.

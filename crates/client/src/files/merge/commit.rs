@@ -15,7 +15,7 @@ use crate::files::incidental::NamedPaths;
 use crate::files::modes::{ModePolicy, directory_limit};
 use crate::files::outputs::JobOutputs;
 use crate::files::saved::{FileSource, SavedOutputs};
-use crate::user_files::{Destination, FileVersion, OldVersionPolicy, PartialFile, delay_exit, narrowed};
+use crate::user_files::{Destination, FileVersion, OldVersionPolicy, PartialFile, UserFiles, delay_exit, narrowed};
 
 /// The reason why a merge plan was not applied. The project is unchanged.
 pub(super) enum MergeAbort {
@@ -131,16 +131,18 @@ impl MergeCommit<'_> {
     /// be known for certain, so anything but an obvious overwrite counts as an edit.
     fn is_edit(&self, write: &PlannedWrite, download: Option<&PartialFile>) -> bool {
         let is_update = self.saved.is_update;
+        if write.appends_to.is_some() {
+            return true;
+        }
         if !matches!(write.node, TreeNode::File(_)) || write.base.matches(FileVersion::of(&write.node)) {
             return false;
         }
         let FileVersion::File(old, _) = write.base else {
             // An update keeps the job while nothing changes, so it does not append a second time.
-            return !is_update && self.named.is_appended(&write.name);
+            return !is_update && (write.starts_file || self.named.is_appended(&write.name));
         };
         let has_grown = || download.and_then(PartialFile::hidden).is_some_and(|hidden| starts_with(hidden, old));
         match write.earlier {
-            _ if write.appends_to.is_some() => true,
             _ if self.named.is_only_overwritten(&write.name) => false,
             Some(earlier) if earlier.is_same_batch && is_update || earlier.is_updated && !earlier.is_edited => false,
             Some(earlier) if earlier.is_same_command && !earlier.is_edited => {
@@ -188,7 +190,12 @@ impl MergeCommit<'_> {
                     let retention = self.old_version_policy(write, *is_edit);
                     let kept = match write.rename_source {
                         Some(index) => self.rename(write, file, index, &trashed[&index], retention)?,
-                        None => files.install(downloads.remove(path).ok_or(ErrorKind::NotFound)?, *found, retention)?,
+                        None => {
+                            let download = downloads.remove(path).ok_or(ErrorKind::NotFound)?;
+                            let install =
+                                if write.starts_file { UserFiles::install_as_part } else { UserFiles::install };
+                            install(files, download, *found, retention)?
+                        }
                     };
                     self.saved.report_if_set_aside(path, kept, retention);
                     Ok(())

@@ -44,6 +44,7 @@ use mutirao_wire::batch::digest;
 use mutirao_wire::places::OUTSIDE_DIR;
 use mutirao_wire::setup::is_from_neighbour;
 
+use self::appends::FirstLines;
 use self::commit::{MergeAbort, MergeCommit};
 use self::log::MergeLog;
 use self::plan::{MergePlan, MergePlanner};
@@ -68,6 +69,7 @@ pub(crate) struct OutputMerge {
     log: Mutex<MergeLog>,
     differences: Mutex<MergeDifferences>,
     edits: Mutex<LaterEdits>,
+    first_lines: Mutex<FirstLines>,
     /// The logs of the other unfinished runs, once they are needed.
     others: Mutex<Option<Vec<MergeLog>>>,
 }
@@ -224,10 +226,11 @@ impl OutputMerge {
         let named = &NamedPaths::of(job.line, locked(&self.log).project.as_ref());
         let origin = is_from_neighbour(&outputs.result);
         let modes = ModePolicy { keeps_read_only: attached.modes_kept, is_guest: origin != Some(false) };
-        let mut plan = MergePlanner::new(self, job, saved, named, &attached, modes).plan(&mut tree, deleted.clone())?;
-        let candidates = plan.append_candidates.iter().map(|candidate| &plan.writes[candidate.index]);
+        let mut plan =
+            MergePlanner::new(self, job, saved, named, &attached, modes)?.plan(&mut tree, deleted.clone())?;
+        let candidates = plan.possible_appends();
         let downloads = MergeCommit { plan: &plan, saved, named, modes, is_ok }.download(outputs, candidates)?;
-        plan.confirm_appends(&downloads, named, is_ok);
+        plan.confirm_appends(&downloads, self, job);
         self.backdate(id.as_str(), &mut plan);
         let plan = &plan;
         let lost = left_behind_message(outputs);

@@ -14,6 +14,7 @@ use mutirao_files::project::{ENVIRONMENT_MARKERS, PARENT, is_cache, is_environme
 use mutirao_files::scan::{is_ignore_file, repository_directories};
 use mutirao_files::{FileEntry, Object, Tree, TreeNode, TreePath};
 use mutirao_os::{FileStamp, current_metadata, is_write_protected, state_directory, user_id};
+use mutirao_wire::observation::Observation;
 
 use super::appends::{AppendCandidate, starts_with};
 use super::report::MergeDifference;
@@ -58,12 +59,14 @@ pub(super) struct PlannedWrite {
     pub bounds: Option<LinkBounds>,
     /// The content to which the job has only appended. The file on disk then gets the job's part, and is not replaced.
     pub appends_to: Option<Object>,
+    /// Whether the job's part is appended to a new, empty file, so that those of other jobs can join it.
+    pub starts_file: bool,
 }
 
 impl PlannedWrite {
     /// Whether the new content is already on disk.
     pub(super) fn is_present(&self) -> bool {
-        self.appends_to.is_none() && self.found.matches(FileVersion::of(&self.node))
+        self.appends_to.is_none() && !self.starts_file && self.found.matches(FileVersion::of(&self.node))
     }
 }
 
@@ -95,6 +98,7 @@ pub(super) struct MergePlanner<'a> {
     pub named: &'a NamedPaths,
     pub summary: &'a OutputsSummary,
     pub modes: ModePolicy,
+    pub observation: Option<Observation>,
     pub cwd: PathBuf,
     state: Option<PathBuf>,
     /// Where Git keeps the project's repository, which need not be named `.git`.
@@ -119,7 +123,7 @@ impl<'a> MergePlanner<'a> {
         named: &'a NamedPaths,
         summary: &'a OutputsSummary,
         modes: ModePolicy,
-    ) -> MergePlanner<'a> {
+    ) -> io::Result<MergePlanner<'a>> {
         let cwd = canonical(Path::new("."));
         let top = TargetDirectory {
             path: cwd.clone(),
@@ -127,13 +131,14 @@ impl<'a> MergePlanner<'a> {
             root: cwd.clone(),
             is_protected: is_write_protected(&cwd),
         };
-        MergePlanner {
+        Ok(MergePlanner {
             merge,
             job,
             saved,
             named,
             summary,
             modes,
+            observation: job.outputs.observation()?,
             state: state_directory().ok().map(|state| canonical(&state)).filter(|state| !cwd.starts_with(state)),
             repository: repository_directories(&cwd).into_iter().filter(|dir| !cwd.starts_with(dir)).collect(),
             cwd,
@@ -143,7 +148,7 @@ impl<'a> MergePlanner<'a> {
             removed_ids: HashSet::new(),
             replaced_links: HashSet::new(),
             plan: MergePlan::default(),
-        }
+        })
     }
 
     /// Plans the merge, after dropping caches, environments and `.git` from `outputs`. `deleted` lists the topmost
@@ -377,6 +382,7 @@ impl<'a> MergePlanner<'a> {
             rename_source: None,
             bounds: None,
             appends_to: None,
+            starts_file: false,
         };
         write.bounds = matches!(node, TreeNode::Link(_)).then(|| self.bounds_of(&write, &parent.root, outputs));
         let is_protected = || is_dir_protected || self.is_read_only(&write);
@@ -390,13 +396,7 @@ impl<'a> MergePlanner<'a> {
         {
             let splits_links = !write.is_present() && has_other_links(&write.path);
             let otherwise = self.obstacle(&write).or(splits_links.then_some(MergeDifference::HardLink));
-            self.plan.append_candidates.push(AppendCandidate {
-                index: self.plan.writes.len(),
-                bases,
-                sent: base.content(),
-                otherwise,
-            });
-            self.plan.writes.push(write);
+            self.plan_append(write, otherwise, bases);
             return Ok(());
         }
         let obstacle = self.link_obstacle(&write).or_else(|| self.obstacle(&write)).or_else(|| {
@@ -422,6 +422,7 @@ impl<'a> MergePlanner<'a> {
         } else if replaces_file && !write.is_present() && has_other_links(&write.path) {
             self.add_difference(MergeDifference::HardLink, name.to_path()?);
         }
+        write.starts_file = self.starts_file(&write);
         if node.is_directory() {
             let is_new = !write.is_present();
             let existing = if is_new { write.existing_dir.clone() } else { write.path.clone() };
@@ -574,7 +575,7 @@ impl<'a> MergePlanner<'a> {
                 removed.entry(content).or_default().push(index);
             }
         }
-        for write in self.plan.writes.iter_mut().filter(|write| !write.is_present()) {
+        for write in self.plan.writes.iter_mut().filter(|write| !write.is_present() && !write.starts_file) {
             if let TreeNode::File(file) = &write.node {
                 write.rename_source = removed.get_mut(&file.content).and_then(Vec::pop);
             }

@@ -37,6 +37,7 @@ pub(super) enum MergeDifference {
     Blocked,
     NotSent,
     Changed,
+    SameFirstLine,
     Cumulative,
     Conflict,
 }
@@ -121,6 +122,7 @@ impl MergeDifference {
             MergeDifference::Changed => {
                 format!("jobs changed {names}, which you or another run have changed since they were sent")
             }
+            MergeDifference::SameFirstLine => format!("several jobs {}. {}", same_first_line(names), discard()),
             MergeDifference::Cumulative => format!(
                 "several jobs appended to or updated a counter in {names}, each in its own copy. Only the first \
                  change is applied. {own_file}. {}",
@@ -134,6 +136,14 @@ impl MergeDifference {
             }
         }
     }
+}
+
+/// What jobs or calls with a [`MergeDifference::SameFirstLine`] have done, and the remedy.
+fn same_first_line(names: &str) -> String {
+    format!(
+        "appended to {names}, which was new or empty, and began with the same line, which may be a header. Only the \
+         first change is applied. Give the file its first line before the run"
+    )
 }
 
 /// A pattern that matches only this relative path, as a word for a shell.
@@ -165,7 +175,7 @@ impl MergeDifferences {
     }
 
     pub(super) fn has_conflicts(&self) -> bool {
-        [MergeDifference::Cumulative, MergeDifference::Conflict].iter().any(|it| self.paths.contains_key(it))
+        self.paths.keys().any(|difference| *difference >= MergeDifference::SameFirstLine)
     }
 
     /// Like [`MergeDifferences::report`], for one call of a program, which has neither placeholders nor `--discard`.
@@ -173,6 +183,7 @@ impl MergeDifferences {
         self.rejected = 0;
         let mut take = |difference| self.paths.remove(&difference).unwrap_or_default();
         let repeated = take(MergeDifference::MaybeCumulative);
+        let headed = take(MergeDifference::SameFirstLine);
         let common = &take(MergeDifference::Cumulative) | &take(MergeDifference::Conflict);
         let advice = "Give each call its own file, or return the data";
         let mut report = self.report(batch);
@@ -182,6 +193,9 @@ impl MergeDifferences {
                 "several calls made conflicting changes to {names}, each in its own copy. Only the first change is \
                  applied. {advice}"
             ));
+        }
+        if !headed.is_empty() {
+            report.errors.push(format!("several calls {}", same_first_line(&format_paths(headed))));
         }
         if !repeated.is_empty() {
             let names = format_paths(repeated);
