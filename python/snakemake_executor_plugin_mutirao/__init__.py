@@ -3,9 +3,7 @@
 Every start of Snakemake imports this module, so the rest is loaded only when the executor is chosen.
 
 The executor uses the same bridge as the package `mutirao`. It extends Snakemake's local executor, so any step that it
-cannot prepare falls back to that. A step is repaired from its failed lookups, which `_observer` sees through ptrace,
-because a ptrace stop never makes a system call fail with `EINTR`. Dangling links are the fallback for sandboxes and
-other systems.
+cannot prepare falls back to that. A step is repaired from the report of the worker's observer; see `_uses`.
 """
 
 import os

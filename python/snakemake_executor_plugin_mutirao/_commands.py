@@ -68,6 +68,9 @@ def survey_of(
         survey.add_program(name)
     for path in arguments["input"]:
         survey.add_input(path, is_declared=True)
+    if not job.is_shell:
+        moved = {it: type(arguments[it])(toclone=arguments[it], custom_map=survey.moved) for it in ("input", "params")}
+        arguments = {**arguments, **(moved if step.source_cache else {})}
     command = (_run_blocks.command_for if job.is_run else _intercept)(job, arguments, survey)
     if programs := project_path(os.environ.get("PATH", "")).values():
         step.directories.update(programs)
@@ -76,8 +79,9 @@ def survey_of(
     if step.environment:
         # Its editable packages are imported from there.
         command = f'export JOB_PROJECT="$PWD"; {command}'
+    command, elsewhere = survey.commands(command)
     (directory / "command").write_bytes(os.fsencode(command))
-    if (elsewhere := survey.command_elsewhere(command)) != command:
+    if elsewhere != command:
         (directory / "command-elsewhere").write_bytes(os.fsencode(elsewhere))
     return survey
 
@@ -110,7 +114,7 @@ def _intercept(job: Any, arguments: dict[str, Any], survey: Survey) -> str:
     moved = survey.step.directory / f"snakemake-script{Path(path).suffix}"
     command = command.replace(f"{sys.executable} ", "python ").replace(shlex.quote(path), "\0")
     survey.read_shell(command.replace("python \0", ""))
-    survey.read_values(list(job.params))
+    survey.read_values(list(arguments["params"]))
     moved.write_text(_relocate(job, script, moved.suffix, survey))
     return command.replace("\0", str(moved))
 

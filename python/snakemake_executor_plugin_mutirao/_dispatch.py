@@ -41,8 +41,9 @@ from ._repairs import Need, NeedsFiles, Repairs, is_specific
 from ._returned import Returned
 from ._software import RuleSoftware, UnusableSoftware, has_other_path
 from ._step import Misplaced, Placement, RuleRunsHere, RunsHere, Step
+from ._uses import unescaped
 from ._values import Values
-from ._workspace import write_settings
+from ._workspace import lay_out, write_settings
 
 # A step that fails within so many seconds may lack software on its worker, and is cheap to try again here.
 _QUICK_FAILURE = 60
@@ -290,10 +291,12 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
             step = survey.step
             if step.environment:
                 step.inputs.update(map(os.path.relpath, self._lab.software_of(job, step)["SOURCES"]))
-            if not self._settings.trust_inputs or step.watched:
+            step.is_checked = not self._settings.trust_inputs
+            if step.is_observed:
                 rule.repairs.apply(job, survey, attempts.needs)
             survey.finish()
-            write_settings(step, attempts.arguments["benchmark_repeats"], not self._settings.trust_inputs)
+            lay_out(step)
+            write_settings(step, attempts.arguments["benchmark_repeats"])
             self._keep_private(job, step)
         except RunsHere:
             raise
@@ -336,15 +339,31 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         reason = answer.get("REASON") or answer["STATUS"].lower()
         if answer.get("CAUSE") in ("NO_ENVIRONMENT", "SETUP_FAILED") or "SANDBOX_DOUBT" in result:
             raise UnusableSoftware(f"it does not work on the workers: {result.get('SANDBOX_DOUBT', reason)}")
-        self._lab.collect(answer, step.directory / "returned")
-        returned = Returned(job, step, step.directory / "returned", answer["IS_TRUSTED"])
+        directory = step.directory / "returned"
+        returned = Returned(job, step, directory, self._lab.gather(answer, step, directory), answer["IS_TRUSTED"])
         attempts.starts += bool(returned.times)
+        try:
+            self._accept(job, rule, step, answer, returned)
+        except RunsHere as doubt:
+            if edited := returned.uses.edited_in_place():
+                text = f"mutirao: job {answer['JOB_ID']} does not count, because {doubt}. It has already changed "
+                text += f"{edited[0]}, so it is not repeated; declare all its files, or list it in `localrules`"
+                raise WorkflowError(text, rule=job.rule) from None
+            raise
+        if attempts.arguments["benchmark"]:
+            self._write_benchmark(job, attempts.arguments, returned, answer)
+
+    def _accept(self, job: Any, rule: _Rule, step: Step, answer: Fields, returned: Returned) -> None:
+        """Installs the files of an attempt that counts. Raises `WorkflowError` if it has failed."""
+        result = answer.get("RESULT") or {}
+        reason = answer.get("REASON") or answer["STATUS"].lower()
         returned.check()
         if deleted := result.get("mutirao.files", {}).get("DELETED"):
-            path = deleted[0].removeprefix("work/")
+            path = unescaped(deleted[0])
             is_leftover = is_specific(path, job) and path not in step.declared_inputs
             raise (RunsHere if is_leftover else RuleRunsHere)(f"it deletes {path}")
-        if returned.has_succeeded != (answer["STATUS"] == "OK") or "FILES_LEFT_BEHIND" in result and returned.times:
+        has_lost_files = returned.times and not returned.has_all_files(result.get("FILES_LEFT_BEHIND"))
+        if returned.has_succeeded != (answer["STATUS"] == "OK") or has_lost_files:
             raise RunsHere(f"its files did not return from job {answer['JOB_ID']}: {reason}")
         is_quick = returned.times and returned.times[-1][0] < _QUICK_FAILURE
         if step.seconds and result.get("EXIT") == _TIMED_OUT:
@@ -357,8 +376,6 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
             if withheld := listing_of(answer["WITHHELD"]):
                 self._tell(job, f"did not get the credentials {withheld}; if it needs one, declare it with `envvars:`")
             raise WorkflowError(f"mutirao: job {answer['JOB_ID']} failed: {reason}", rule=job.rule)
-        if attempts.arguments["benchmark"]:
-            self._write_benchmark(job, attempts.arguments, returned, answer)
 
     def _write_benchmark(self, job: Any, arguments: dict[str, Any], returned: Returned, answer: Fields) -> None:
         records = []

@@ -10,6 +10,7 @@ import contextlib
 import os
 import re
 import secrets
+import shutil
 import sys
 import tempfile
 import threading
@@ -29,7 +30,8 @@ from . import ExecutorSettings
 from ._library import library_for
 from ._resources import is_preemptible, stated_gpu_memory, stated_gpus, stated_memory
 from ._software import UnusableSoftware, in_words_of_snakemake, is_same, without_python
-from ._step import RuleRunsHere, RunsHere, Step
+from ._step import KIT, RuleRunsHere, RunsHere, Step
+from ._uses import escaped
 
 _DAY_MS = 86_400_000
 
@@ -85,25 +87,21 @@ class Lab:
         """
         variables = {name: value for name, value in os.environ.items() if _SETTINGS.fullmatch(name)}
         params: Fields = {
-            "command": ["bash", "rule", job.rule.name, *(f"{name}={value}" for name, value in job.wildcards.items())],
-            # The worker fills in MUTIRAO_VIEW.
-            "env": {
-                "LANG": "C",
-                **variables,
-                **step.variables,
-                "MUTIRAO_STEP": str(step.directory),
-                "MUTIRAO_VIEW": "",
-            },
+            "command": ["bash", f"{KIT}/rule", job.rule.name, *(f"{key}={it}" for key, it in job.wildcards.items())],
+            "env": {"LANG": "C", **variables, **step.variables, "MUTIRAO_STEP": str(step.directory)},
             "outputs": ["."],
             "terminal": {
                 "required_programs": sorted(step.programs),
                 "umask": self.bridge.umask,
                 "only_named_paths": True,
+                "observes": step.is_observed,
             },
             "may_exceed_memory": True,
             "wants_origin": True,
         }
-        # Neighbours neither share this lab's disks, nor can their sandboxes provide a path or follow system calls.
+        if step.placement.has_own_path:
+            params["project"] = {"root": os.getcwd()}
+        # Neighbours neither share this lab's disks, nor can their sandboxes provide a path.
         needs_lab = step.needs_own_path or step.in_place or step.shared_outputs or step.watched
         request: Fields = {
             "TASK": "SUBMIT",
@@ -165,27 +163,30 @@ class Lab:
             shared.append(solved["PATH"])
             params["conda"] = solved["CONDA"]
             request["NEEDS"] = sorted({*request["NEEDS"], *solved["NEEDS"]})
+        datasets = list(map(os.path.basename, shared))
         needs_library = not is_same(step.environment, sys.prefix) if step.environment else step.uses_python
-        if needs_library and (entries := library_for(frozenset(step.modules))):
-            shared.append(self._once(entries, lambda: self._link(entries))["PATH"])
-        scripts = [str(Path(__file__).with_name(name)) for name in ("rule", "_observer.py")]
-        upload: Fields = {"TASK": "UPLOAD", "PATHS": [*scripts, *shared]}
-        base = self._once(tuple(shared), lambda: self._ask(upload))
+        entries = library_for(frozenset(step.modules)) if needs_library else frozenset()
+        datasets += [f"{KIT}/library"] if entries else []
+        base = self._once((entries, *shared), lambda: self._upload_kit(entries, shared))
         inputs = [f"./{path}" for path in step.inputs if step.inputs.isdisjoint(map(str, Path(path).parents))]
         in_place = sorted({*step.in_place, *probes})
         project = {"BASE": os.getcwd(), "INPUT": [str(step.directory), *inputs], "DATASET": in_place}
-        upload = {"TASK": "UPLOAD", "PATHS": [], "WITH": base["SET"], "PROJECT": project}
+        files = {path for path in step.placeholders if not path.endswith("/")}
+        directories = (step.directories - {"."}) | {path[:-1] for path in step.placeholders - files}
+        empty = {"DIRECTORIES": sorted(map(escaped, directories)), "FILES": sorted(map(escaped, files))}
+        upload = {"TASK": "UPLOAD", "PATHS": [], "WITH": base["SET"], "PROJECT": project, "STEP": empty}
         uploaded = self._ask({**upload, "NEIGHBOURS": not (request["LAB_ONLY"] or request["LOCAL"])})
         request["LAB_ONLY"] |= "LAB_ONLY" in uploaded
         request["FILES"] = uploaded["SET"]
-        params.update(uploaded["PARAMS"], datasets=list(map(os.path.basename, shared)))
+        params.update(uploaded["PARAMS"], datasets=datasets)
 
-    def _link(self, entries: frozenset[Path]) -> Fields:
-        library = Path(tempfile.mkdtemp(dir=self._scratch), "library")
-        library.mkdir()
-        for entry in entries:
-            (library / entry.name).symlink_to(entry)
-        return {"PATH": str(library)}
+    def _upload_kit(self, library: frozenset[Path], bundles: list[str]) -> Fields:
+        kit = Path(tempfile.mkdtemp(dir=self._scratch), KIT)
+        (kit / "library").mkdir(parents=True)
+        shutil.copy(Path(__file__).with_name("rule"), kit)
+        for entry in library:
+            (kit / "library" / entry.name).symlink_to(entry)
+        return self._ask({"TASK": "UPLOAD", "PATHS": [str(kit.parent), *bundles]})
 
     def software_of(self, job: Any, step: Step) -> Fields:
         """The bundle of the step's environment. Its `SOURCES` are the files of the project's editable packages."""
@@ -259,9 +260,11 @@ class Lab:
             how = "to send steps there too, with their files, add --mutirao-neighbours"
             self._tell(job, f"waits while neighbours are idle; {how}")
 
-    def collect(self, answer: Fields, directory: Path) -> None:
-        request = {"TASK": "COLLECT", "JOB_ID": answer["JOB_ID"], "RESULT": answer.get("RESULT")}
-        self._ask({**request, "PATH": str(directory.absolute())})
+    def gather(self, answer: Fields, step: Step, directory: Path) -> Fields:
+        """Downloads the job's files. The answer may have its `LINKS`, what was `OBSERVED`, and what it has `NEEDED`."""
+        request = {"TASK": "GATHER", "JOB_ID": answer["JOB_ID"], "RESULT": answer.get("RESULT"), "BASE": os.getcwd()}
+        request.update(DISCARD=[step.tmpdir] if step.has_own_tmpdir else [], HAS_FAILED=answer["STATUS"] != "OK")
+        return self._ask({**request, "PATH": str(directory.absolute())})
 
     def install(self, answer: Fields, directory: Path) -> None:
         """Moves collected files into the project. What they replace goes to the trash."""

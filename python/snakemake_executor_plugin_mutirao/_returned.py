@@ -13,38 +13,38 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from mutirao._cluster._bridge import Fields
+
 from ._content import may_contain
 from ._repairs import Need, NeedsFiles, is_specific
 from ._software import StartedProgram, private_programs
-from ._step import Misplaced, RuleRunsHere, RunsHere, Step, is_index, is_inside, is_within, stamp_of, unsent_entries
+from ._step import Misplaced, RuleRunsHere, RunsHere, Step, is_index, is_inside, is_within, stamp_of
+from ._uses import Uses, unescaped
 
-_OF_THE_RULE = {
-    "moved": "it moves the directory {}",
-    "left": "it writes {}, which is not inside the working directory",
-    "lingered": "it leaves processes running",
-}
+_UNOBSERVED = "a worker cannot observe its files; pass --mutirao-trust-inputs if it declares them all"
+
 _OF_THE_WORKER = {
     "lacks": "a worker does not have {}",
-    "missed": "a worker does not have {}",
     "leftover": "an interrupted attempt has left {}",
-    "blind": "a worker cannot detect undeclared inputs; pass --mutirao-trust-inputs if there are none",
+    "blind": _UNOBSERVED,
 }
-# The reason, and the change that avoids it.
-_OF_THE_PLACEMENT = {
-    "homeless": ("no worker can provide the project's path", {"has_own_path": False}),
-    "untraceable": ("a worker cannot follow its system calls", {"may_trace": False}),
-    "abridged": ("a worker needs the names of all files beside its own", {"lists_everything": True}),
-}
+
+# A worker returns in this directory what a job has written to `..`.
+_PARENT = ".mutirao-parent"
 
 # Two steps may write the same undeclared file.
 _installing = threading.Lock()
 
 
+def _is_empty(path: Path) -> bool:
+    return not path.is_file() or path.stat().st_size == 0
+
+
 class Returned:
     """What a step has written on a worker."""
 
-    def __init__(self, job: Any, step: Step, directory: Path, is_trusted: bool) -> None:
-        """`is_trusted` says that a worker of this lab has run it."""
+    def __init__(self, job: Any, step: Step, directory: Path, gathered: Fields, is_trusted: bool) -> None:
+        """`gathered` comes from `Lab.gather`. `is_trusted` says that a worker of this lab has run the step."""
         self._job = job
         self._step = step
         self._directory = directory
@@ -62,55 +62,56 @@ class Returned:
         # The step's directory on the worker, unless that was the project's path.
         self._elsewhere = self._report.get("directory", [""])[0]
         self._stems = tuple(os.path.splitext(path)[0] + "." for path in step.outputs | step.declared_inputs)
-        # The files that it has overwritten without reading them.
-        self._replaced = set(self._paths_in("replaced"))
-        self._links = dict(zip(self._paths_in("link"), self._report.get("target", ())))
+        self.uses = Uses(step, gathered.get("OBSERVED"))
+        self._needed_outside = list(map(unescaped, gathered.get("NEEDED", ())))
+        # Only the report has the links that lead out of the job's directory.
+        self._links = self.uses.links | {unescaped(at): unescaped(to) for at, to in gathered.get("LINKS", {}).items()}
 
-    def _paths_in(self, word: str) -> list[str]:
-        return list(map(os.path.normpath, self._report.get(word, ())))
+    def has_all_files(self, left_behind: str | None) -> bool:
+        """Takes the list of the outputs that a worker has not sent."""
+        known = {f'"{path}"' for path in (*self._links, *self.uses.special)}
+        return left_behind is None or known.issuperset(left_behind.split(", "))
 
     def check(self) -> None:
         """Raises `RunsHere` if the report casts doubt on the result."""
         for name in self._report.get("started", ()):
             if name in private_programs(os.environ.get("PATH", "")):
                 raise StartedProgram(name)
-        if needs := self._needs():
-            raise NeedsFiles(needs, self._paths_in("browsed"))
         for word, details in self._report.items():
-            if word in _OF_THE_RULE:
-                raise RuleRunsHere(_OF_THE_RULE[word].format(details[0]))
-            if word in _OF_THE_PLACEMENT:
-                raise Misplaced(*_OF_THE_PLACEMENT[word])
+            if word == "homeless":
+                raise Misplaced("no worker can provide the project's path", {"has_own_path": False})
             for detail in details if word in _OF_THE_WORKER else ():
-                if word != "missed" or shutil.which(detail):
-                    raise RunsHere(_OF_THE_WORKER[word].format(detail))
+                raise RunsHere(_OF_THE_WORKER[word].format(detail))
+        if needs := self._needs():
+            raise NeedsFiles(needs, self.uses.listed)
+        self._check_outside()
+        for name in filter(shutil.which, self._report.get("missed", ())):
+            raise RunsHere(_OF_THE_WORKER["lacks"].format(name))
+        if "lingered" in self._report:
+            raise RuleRunsHere("it leaves processes running")
+        if self.times and self._step.is_observed and not self.uses.is_complete:
+            raise RuleRunsHere(_UNOBSERVED) if self._is_trusted else Misplaced(_UNOBSERVED, {"stays_in_lab": True})
+        for path in (self._directory / _PARENT).glob("*"):
+            raise RuleRunsHere(f"it writes ../{path.name}, which is not inside the working directory")
 
     def _needs(self) -> set[Need]:
-        step = self._step
-        needs = set()
-        sent = step.inputs | step.outputs | step.logs | {str(step.directory.parent)}
+        needs = set(self.uses.needs_inside())
+        # A placeholder whose attributes have changed must not replace the real file.
+        returned = (path for path in self._step.placeholders if (self._directory / path).is_file())
+        emptied = (path for path in returned if _is_empty(self._directory / path) and not _is_empty(Path(path)))
+        return needs | {Need("file", path) for path in emptied}
 
-        def unsent(word: str) -> list[str]:
-            paths = filter(is_inside, self._paths_in(word))
-            return [path for path in paths if not is_within(path, sent) and "__pycache__" not in path]
-
-        for path in unsent("used"):
-            needs.add(Need("tree" if os.path.isdir(path) else "file" if os.path.lexists(path) else "directory", path))
-        for path in filter(os.path.exists, set(unsent("sought")) - step.directories):
-            needs.add(Need("directory" if os.path.isdir(path) else "file", path))
-        for path in filter(os.path.isdir, unsent("listed")):
-            if not is_within(path, {".snakemake"}) and unsent_entries(path, step.inputs | step.directories) != []:
-                needs.add(Need("tree", path))
-        sought = [path for path in self._paths_in("sought") if os.path.isabs(path) and os.path.lexists(path)]
-        for path in sought if step.placement.has_own_path else ():
-            if Path(path).is_relative_to(Path.cwd()):
+    def _check_outside(self) -> None:
+        foreign = dict(self.uses.foreign_paths())
+        if needs := [Need("file", it) for it, use in foreign.items() if not use.is_output and os.path.isfile(it)]:
+            raise NeedsFiles(needs)
+        for path in (*foreign, *self._needed_outside):
+            text = f"it uses {path}, which is not inside the working directory"
+            if not self._is_trusted:
+                raise Misplaced(text, {"stays_in_lab": True})
+            if self._elsewhere and Path(path).is_relative_to(Path.cwd()):
                 raise Misplaced(f"it uses the absolute path {path}", {"needs_own_path": True})
-        for path in self._paths_in("outside") + sought if self._is_trusted else ():
-            if not os.path.isfile(path):
-                text = f"it uses {path}, which is not inside the working directory"
-                raise (RunsHere if is_specific(path, self._job) else RuleRunsHere)(text)
-            needs.add(Need("file", path))
-        return needs
+            raise (RuleRunsHere if self.has_succeeded and not is_specific(path, self._job) else RunsHere)(text)
 
     def install(self, move_into_project: Callable[[Path], None]) -> set[str]:
         """Returns the side files. After a failure it takes none. Raises `RunsHere` before it changes anything."""
@@ -121,7 +122,7 @@ class Returned:
         files = {path for path in paths if (self._directory / path).is_file()}
         links = self._links if self.has_succeeded else {}
         links = {path: self._checked_target(path, target, files) for path, target in links.items()}
-        if self.has_succeeded and self._elsewhere:
+        if self.has_succeeded and (self._elsewhere or self._step.source_cache):
             self._check_for_workers_path(files)
         with _installing:
             undeclared = [path for path in (*paths, *links) if not is_within(path, declared)]
@@ -142,7 +143,9 @@ class Returned:
         for shared in map(Path, self._step.shared_outputs):
             outputs.update((str(file), file) for file in (shared, *shared.rglob("*")) if file.is_file())
         for name, file in outputs.items():
-            if may_contain(file, os.fsencode(self._elsewhere)):
+            if self._step.source_cache and may_contain(file, os.fsencode(self._step.directory / "sources")):
+                raise RuleRunsHere(f"it writes the path of a source file into {name}")
+            if self._elsewhere and may_contain(file, os.fsencode(self._elsewhere)):
                 raise Misplaced(f"it writes the path of its working directory into {name}", {"needs_own_path": True})
 
     def _checked_target(self, path: str, target: str, files: set[str]) -> str:
@@ -153,7 +156,8 @@ class Returned:
         is_free = is_inside(path) and not os.path.lexists(path) and not os.path.lexists(self._directory / path)
         # Below a link, `..` leads elsewhere than on the worker.
         is_direct = os.path.realpath(directory) == os.path.abspath(directory) or ".." not in target
-        if not is_free or not is_direct or not target or is_within(directory, {*self._links, *files}):
+        is_lasting = target and str(step.directory) not in target
+        if not is_free or not is_direct or not is_lasting or is_within(directory, {*self._links, *files}):
             raise RuleRunsHere(f"it creates the link {path}")
         reached = os.path.relpath(os.path.join(directory, target))
         is_plain = target == os.path.normpath(target) and is_within(reached, step.inputs | step.outputs | files)
@@ -175,7 +179,7 @@ class Returned:
         is_named = path.startswith(self._stems)
         if exists and is_within(path, step.declared_inputs):
             raise RuleRunsHere(f"it changes its input {path}")
-        if exists and path not in self._replaced and path not in step.inputs:
+        if exists and path not in self.uses.replaced and path not in step.inputs:
             # Two steps have made the same index.
             if is_named and filecmp.cmp(path, self._directory / path, shallow=False):
                 return False
@@ -183,7 +187,7 @@ class Returned:
         if exists:
             is_own = (is_named or is_specific(path, self._job)) and step.stamps.get(path) == stamp_of(path)
             # Other steps may be changing it too.
-            if path not in self._replaced and not is_own:
+            if path not in self.uses.replaced and not is_own:
                 raise RuleRunsHere(f"it changes {path}, which is not among its outputs")
             is_safe &= path in step.inputs and path.startswith(tuple(f"{output}." for output in step.outputs))
         if not is_safe and not self._is_trusted:

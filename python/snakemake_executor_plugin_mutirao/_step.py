@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -17,6 +18,12 @@ _INDEXES = [
     *"amb ann bwt pac sa alt 0123 bwt.2bit.64 fai gzi dict bai csi crai tbi idx".split(),  # noqa: SIM905
     *(f"{part}.{kind}" for part in (*"12345678", "rev.1", "rev.2") for kind in ("bt2", "ht2")),
 ]
+
+# These names get no placeholders.
+_OF_TOOLS = re.compile(r"__pycache__|\.snakemake|\.mutirao-.*")
+
+# Where a step finds the script `rule` and its Python packages.
+KIT = ".snakemake/mutirao"
 
 # The names in a directory with more entries are sent only to a step that turns out to need them.
 _MAX_NAMES = 500
@@ -46,9 +53,6 @@ class Placement:
     # Whether the steps must run at the project's own path, and whether they can.
     needs_own_path: bool = False
     has_own_path: bool = True
-    may_trace: bool = True
-    # Whether a worker needs the names even in crowded directories, to lay its tripwires.
-    lists_everything: bool = False
 
 
 @dataclass
@@ -72,6 +76,12 @@ class Step:
     # The directories that exist on the worker besides those above its files, and those that it is known to list.
     directories: set[str] = field(default_factory=set)
     listed: set[str] = field(default_factory=set)
+    # Whether it must not succeed without an undeclared file.
+    is_checked: bool = True
+    # The empty files and directories that stand for those that are not sent. A directory ends with a slash.
+    placeholders: set[str] = field(default_factory=set)
+    # The directories in which every name is sent or has a placeholder.
+    complete: set[str] = field(default_factory=set)
     # Absolute: the outputs outside the project, which the worker writes in place, and the directories that have them.
     shared_outputs: set[str] = field(default_factory=set)
     shared_directories: set[str] = field(default_factory=set)
@@ -99,6 +109,15 @@ class Step:
     # Whether it uses the Python that runs Snakemake, and which installed modules it imports.
     uses_python: bool = False
     modules: set[str] = field(default_factory=set)
+
+    @property
+    def is_observed(self) -> bool:
+        return self.is_checked or bool(self.watched)
+
+    @property
+    def has_own_tmpdir(self) -> bool:
+        """Whether it states a `tmpdir` that neither is in the project nor contains it."""
+        return bool(self.tmpdir and not self.relative_tmpdir and not Path.cwd().is_relative_to(self.tmpdir))
 
     def has_program(self, name: str) -> bool:
         """Whether its environment has this program."""
@@ -141,7 +160,7 @@ def unsent_entries(directory: str, sent: set[str], is_unlimited: bool = False) -
     """The paths of the other entries, in which a directory ends with a slash. `None` if there are too many."""
     prefix = "" if directory == "." else f"{directory}/"
     with os.scandir(directory) as entries:
-        unsent = (it for it in entries if prefix + it.name not in sent and it.name not in ("__pycache__", ".snakemake"))
+        unsent = (it for it in entries if prefix + it.name not in sent and not _OF_TOOLS.fullmatch(it.name))
         found = list(itertools.islice(unsent, None if is_unlimited else _MAX_NAMES + 1))
     if len(found) > _MAX_NAMES and not is_unlimited:
         return None

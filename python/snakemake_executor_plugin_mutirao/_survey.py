@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import sys
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 from ._software import NeedsEnvironment, active_environment_of, is_in_project_path, is_same, project_path
 from ._step import SYSTEM_DIRECTORIES, Misplaced, RunsHere, Step, indexes_of, is_hidden, is_inside, is_within
@@ -52,11 +54,26 @@ class Survey:
         # Whether the paths that are being read come from a shell command, in which a worker can replace them.
         self.is_in_command = False
 
-    def command_elsewhere(self, command: str) -> str:
-        """The command for a worker that cannot provide this machine's paths. `rule` puts in its own directory."""
-        if self.step.source_cache:
-            command = command.replace(self._source_cache, f"@MUTIRAO_WORK@/{self.step.directory}/sources")
-        return self._in_project.sub(r"@MUTIRAO_WORK@\2", command) if self.step.placement.has_own_path else command
+    def commands(self, command: str) -> tuple[str, str]:
+        """The command at the project's path, and that for other workers, in which `rule` puts its own directory."""
+        sources = f"{self._project}/{self.step.directory}/sources"
+        command = command.replace(self._source_cache, sources) if self.step.source_cache else command
+        has_own_path = self.step.placement.has_own_path
+        return command, self._in_project.sub(r"@MUTIRAO_WORK@\2", command) if has_own_path else command
+
+    def moved(self, value: Any) -> Any:
+        """Takes an input or a parameter of a script. A result of `workflow.source_path` becomes that of its copy."""
+        if not isinstance(value, str) or not self._is_source(value):
+            return value
+        self._add_source(value)
+        self.step.needs_own_path = True
+        return value.replace(self._source_cache, f"{self._project}/{self.step.directory}/sources", 1)
+
+    def _is_source(self, path: str) -> bool:
+        """Whether the step can get a copy of this file from Snakemake's source cache."""
+        is_quotable = not self.is_in_command or shlex.quote(self._project) == self._project
+        is_usable = self.step.placement.has_own_path and is_quotable
+        return is_usable and path.startswith(f"{self._source_cache}/") and os.path.isfile(path)
 
     def finish(self) -> None:
         step = self.step
@@ -70,11 +87,6 @@ class Survey:
         if not self.step.placement.has_own_path:
             raise RunsHere(reason)
         self.step.needs_own_path = True
-
-    def _watch(self, start: str, reason: str) -> None:
-        if not self.step.placement.may_trace:
-            raise RunsHere(reason)
-        self.step.watched.add(start)
 
     def locate(self, path: str) -> str:
         """The path in the step's copy of the project if it leads there, and otherwise the absolute one."""
@@ -116,8 +128,6 @@ class Survey:
 
     def _add_source(self, path: str) -> None:
         """Takes a result of `workflow.source_path`."""
-        if not self.is_in_command:
-            self.step.needs_own_path = True
         self.step.source_cache = self._source_cache
         sources = self.step.directory / "sources"
         # A path such as `rules/../scripts/a.py` needs each directory that it passes.
@@ -135,7 +145,7 @@ class Survey:
         path = self.locate(path)
         if path == ".":
             raise RunsHere("its input is the working directory itself")
-        if path.startswith(f"{self._source_cache}/") and os.path.isfile(path) and self.step.placement.has_own_path:
+        if self._is_source(path):
             return self._add_source(spelled)
         if is_declared and not os.path.isabs(path):
             self.step.declared_inputs.add(path)
@@ -182,7 +192,7 @@ class Survey:
                 if not named.startswith(SYSTEM_DIRECTORIES) and not _ON_EVERY_MACHINE.match(named):
                     if not os.path.isabs(named):
                         self._need_own_path(f"its input {path} names {named}")
-                    self._watch(os.path.abspath(named), f"its input {path} names {named}")
+                    self.step.watched.add(os.path.abspath(named))
 
     def read_values(self, value: object) -> None:
         """Takes parameters or a configuration."""
@@ -219,10 +229,9 @@ class Survey:
         if home := _HOME.search(text):
             raise RunsHere(f"it uses {home[0]}, which may point outside the working directory")
         if parents := _PARENT.findall(text):
-            reason = f"it uses {parents[0]}, which may point outside the working directory"
-            self._need_own_path(reason)
+            self._need_own_path(f"it uses {parents[0]}, which may point outside the working directory")
             levels = "".join(parents).count("..")
-            self._watch(os.path.abspath("../" * levels).rstrip("/") + "/", reason)
+            self.step.watched.add(os.path.abspath("../" * levels).rstrip("/") + "/")
         if self.step.placement.has_own_path:
             for path in set(map("".join, self._in_project.findall(text))):
                 self._add_of_project(path)
@@ -235,10 +244,9 @@ class Survey:
                     self._add_named(path)
         names = set(re.findall(r"""(?:\$\{?|ENV\{|["'])(\w+)""", text)).intersection(os.environ)
         if "PWD" in names:
-            reason = "it uses $PWD, which is specific to this machine"
-            self._need_own_path(reason)
+            self._need_own_path("it uses $PWD, which is specific to this machine")
             # As in `$(dirname $PWD)`.
-            self._watch(os.path.join(os.path.dirname(self._project), ""), reason)
+            self.step.watched.add(os.path.join(os.path.dirname(self._project), ""))
         self.step.used_variables.update(name for name in names - {"PWD"} if not _NOT_SENT.fullmatch(name))
         self._name_variables(text)
 
@@ -261,7 +269,7 @@ class Survey:
             self._add_absolute(located)
         elif not is_hidden(located):
             self._add_named(located)
-        elif os.path.isfile(located) and located not in self.step.inputs:
+        elif os.path.isfile(located) and not is_within(located, {*self.step.inputs, str(self.step.directory)}):
             self.step.in_place.add(os.path.abspath(located))
 
     def _add_absolute(self, path: str) -> None:
@@ -271,11 +279,14 @@ class Survey:
             return
         if path.startswith(SYSTEM_DIRECTORIES) and os.path.exists(path):
             step.system_files.add(path)
+        elif self._is_source(path) and not self.is_in_command:
+            # Nothing can put the path of a copy in its place.
+            step.in_place.add(path)
         elif os.path.isfile(path):
             self.add_input(path)
         elif path != step.tmpdir and not is_within(os.path.normpath(path), step.in_place | step.shared_directories):
             # A variable or a wildcard may complete it.
-            self._watch(re.split(r"[$*?%{\[]", path)[0], f"it uses the absolute path {path}")
+            step.watched.add(re.split(r"[$*?%{\[]", path)[0])
 
     def _add_programs(self, text: str) -> None:
         for name in set(_PROGRAM.findall(re.sub(r"(?<!sh -c )'[^']*'", "''", text).replace("sh -c '", ";"))):

@@ -337,9 +337,7 @@ WORKERS = {
     "plain": ("true", ""),
     "unprivileged": ("true", "unshare --map-user=1000 --map-group=1000"),
     "no namespaces": ("true", "setpriv --bounding-set=-all --inh-caps=-all"),
-    "noatime": ("mount -t tmpfs -o noatime none $XDG_STATE_HOME", ""),
-    "no observer": ("mount --bind /dev/null /usr/bin/python3", ""),
-    "blind": ("mount --bind /dev/null /usr/bin/python3 && mount -t tmpfs -o nodiratime none $XDG_STATE_HOME", ""),
+    "no observer": ("true", f"/usr/bin/python3 {Path(__file__).with_name('without_ptrace.py')}"),
 }
 
 
@@ -370,7 +368,7 @@ def records(log):
         bridge.end()
 
 
-def test_a_repair_stops_the_step_and_serves_the_later_steps_of_its_rule_in_the_lab(alone):
+def test_a_repair_serves_the_later_steps_of_its_rule_in_the_lab(alone):
     alone()
     names = ["1", "2", "3"]
     write({f"{kind}/chr{name}.{kind}": f"{kind} {name}\n" for name in names for kind in ("txt", "skip")})
@@ -381,7 +379,7 @@ rule all:
 rule filter:
     input: "txt/chr{n}.txt"
     output: "out/{n}"
-    shell: "f={input}; cat $f ${{f//txt/skip}} .Rprofile > {output} || sleep 600"
+    shell: "f={input}; cat $f ${{f//txt/skip}} .Rprofile > {output} || true"
 """
     log = run(snakefile, "--jobs=1")
     assert [Path("out", name).read_text() for name in names] == [f"txt {it}\nskip {it}\nsettings\n" for it in names]
@@ -393,10 +391,8 @@ rule filter:
     ("kind", "here"),
     [
         ("unprivileged", []),
-        ("noatime", []),
         ("no namespaces", ["where"]),
-        ("no observer", ["where"]),
-        ("blind", ["archive", "base", "walk", "where"]),
+        ("no observer", ["archive", "base", "walk", "where"]),
     ],
 )
 def test_each_kind_of_worker_gives_the_right_files_or_hands_the_step_back(alone, kind, here):
@@ -423,9 +419,14 @@ rule where:
     assert stayed(log) == here
 
 
-@pytest.mark.parametrize("kind", ["plain", "no observer"])
-def test_side_files_are_replaced_in_a_second_run_without_a_repetition(alone, kind):
-    alone(kind)
+def test_a_worker_without_the_observer_runs_steps_whose_inputs_are_trusted(alone):
+    alone("no observer")
+    log = run('rule a:\n  output: "a"\n  shell: "pwd > {output}"', "--mutirao-trust-inputs")
+    assert (Path("a").read_text(), counts(log)) == (f"{os.getcwd()}\n", (1, 0, 0))
+
+
+def test_side_files_are_replaced_in_a_second_run_without_a_repetition(alone):
+    alone()
     snakefile = """
 rule all:
     input: "out/a.counts", "out/b.counts"
@@ -448,7 +449,7 @@ rule all:
 rule copy:
     input: "data/1"
     output: "copied"
-    shell: "(cat {input}; cat $MUTIRAO_STEP/* | grep -ac 'data/5[0-9][0-9]' || true) > {output}"
+    shell: "cat {input} > {output}"
 rule compute:
     input: "data/1"
     output: "computed"
@@ -458,7 +459,7 @@ rule count:
     shell: "ls data | wc -l > {output}"
 """
     assert counts(run(snakefile)) == (3, 0, 2)
-    assert [Path(name).read_text() for name in ("copied", "computed", "counted")] == ["1\n0\n", "42\n", "600\n"]
+    assert [Path(name).read_text() for name in ("copied", "computed", "counted")] == ["1\n", "42\n", "600\n"]
 
 
 def test_a_passing_failure_keeps_one_step_here_and_outputs_on_a_shared_disk_keep_none(alone, tmp_path):
@@ -564,13 +565,13 @@ def test_credentials_do_not_follow_an_unused_script_and_keep_a_step_that_names_t
     snakefile = """
 rule greet:
     output: "greeted"
-    shell: "d=tool; (sh ${{d}}s/g*; grep -az '^absent secret' $MUTIRAO_STEP/plan; env | grep unshar || true) >{output}"
+    shell: "d=tool; (sh ${{d}}s/g*; env | grep unshar || true) >{output}"
 rule name:
     output: "named"
     shell: "f=priv; wc -l < secret.txt | tee {output} > ${{f}}ate"
 """
     log = run(snakefile, "greeted", "named")
-    assert Path("greeted").read_text() == "hello\nabsent secret.txt\0" and not stayed(log)
+    assert Path("greeted").read_text() == "hello\n" and not stayed(log)
     [named] = [job for job in records(log) if "name" in job["PARAMS"]["command"]]
     assert named.get("LOCAL") or named.get("LAB_ONLY")
     assert (Path("private").read_text(), Path("private").stat().st_mode & 0o777) == ("1\n", 0o600)
@@ -590,3 +591,34 @@ rule above:
 """
     assert stayed(run(snakefile, "where", "above")) == ["above"]
     assert [Path(name).read_text() for name in ("where", "above")] == [f"{os.getcwd()}\n", "text\n"]
+
+
+def test_a_step_neither_does_without_an_outside_file_nor_leaves_one_on_its_worker(alone):
+    alone()
+    write({"../raw/a": "text\n", "data/a": "1\n", "data/b": "2\n"})
+    snakefile = """
+rule read:
+    output: "read"
+    shell: "cat $(dirname $(pwd -P))/raw/a > {output} || true"
+rule leave:
+    output: touch("left")
+    shell: "echo text > $(dirname $(pwd -P))/result"
+rule link:
+    input: "data/a"
+    output: "link", "output", "stdout"
+    shell: "ln -s $(realpath {input}) link; mkfifo pipe; touch output stdout"
+rule protect:
+    output: touch("protected")
+    shell: "d=dat; chmod 600 ${{d}}a/b"
+"""
+    assert stayed(run(snakefile, "read", "left", "link", "protected")) == ["leave", "read"]
+    assert [Path(name).read_text() for name in ("read", "../result", "data/b")] == ["text\n", "text\n", "2\n"]
+    assert os.readlink("link") == os.path.abspath("data/a")
+
+
+def test_an_edit_on_a_shared_disk_is_not_repeated(alone, tmp_path):
+    alone()
+    write({tmp_path / "shared/log": "", "data/a": "1\n"})
+    command = f"d=dat; cat ${{{{d}}}}a/a > a || true; n=log; echo line >> {tmp_path}/shared/$n"
+    log = run(f'rule a:\n  output: "a"\n  shell: "{command}"', code=1)
+    assert (tmp_path / "shared/log").read_text() == "line\n" and "is not repeated" in log

@@ -158,28 +158,3 @@ fn a_resident_process_sees_each_jobs_copy_at_one_path() {
         }
     }
 }
-
-#[test]
-#[ignore = "needs user namespaces: .ci/run ignored"]
-fn a_job_can_build_views_itself_unless_the_owner_has_turned_them_off() {
-    let line = r#"mkdir scratch; "$MUTIRAO_VIEW" __view "$PWD/scratch" /none/a "$PWD" /none/b "$FILES" -- cat data.txt /none/a/../b/data.txt"#;
-    for has_own_path in [true, false] {
-        let lab = ProjectLab::start(has_own_path, &[]);
-        let mut submit = command([
-            "submit",
-            "--wait",
-            "--input",
-            ".",
-            "--env",
-            "MUTIRAO_VIEW=",
-            "--attempts",
-            "1",
-            "--",
-            "sh",
-            "-c",
-            line,
-        ]);
-        submit.env("NODE_TO", lab.master.address()).current_dir(lab.path("my study"));
-        assert_eq!(exits((!has_own_path).into(), &mut submit).0, if has_own_path { "data\ndata\n" } else { "" });
-    }
-}

@@ -191,6 +191,12 @@ impl InputFiles {
         self.scan.tree.insert(name(file), TreeNode::File(mutirao_files::FileEntry::plain(Object::of(&[]))))
     }
 
+    /// Adds a directory or an empty file, unless an input has this name.
+    pub(crate) fn add_missing(&mut self, name: TreePath, node: TreeNode) -> io::Result<()> {
+        self.root = None;
+        if self.scan.tree.get(&name).is_some() { Ok(()) } else { self.scan.tree.insert(name, node) }
+    }
+
     /// Makes one entry what it now is in the current directory. The entries of a directory stay as they are.
     pub(super) fn read_again(&mut self, name: &TreePath) -> io::Result<()> {
         (self.root, self.compiled, self.private) = Default::default();

@@ -30,9 +30,6 @@ const INNER: &str = "__guard-inner";
 /// pid and the command.
 pub(super) const EXEC_WRAPPER: &str = "__guard-exec";
 
-/// The argument that makes this program exec a command in a view. See [`crate::view::exec_in_views`].
-const VIEW_WRAPPER: &str = "__view";
-
 /// Whether this program handles the hidden watchdog arguments.
 static USES_WATCHDOGS: AtomicBool = AtomicBool::new(false);
 
@@ -55,10 +52,6 @@ pub(super) fn use_watchdogs() {
         }
         Some(mode) if mode == INNER => run_as_watchdog(|socket| namespaces::init_child().and_then(|()| serve(socket))),
         Some(mode) if mode == EXEC_WRAPPER => exec_command(args),
-        Some(mode) if mode == VIEW_WRAPPER => crate::view::exec_in_views(&Vec::from_iter(args)).err().map(|error| {
-            eprintln!("error: cannot run the command at its project's path: {error}");
-            1
-        }),
         _ => return,
     };
     process::exit(code.unwrap_or_else(|| {

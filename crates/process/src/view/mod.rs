@@ -248,24 +248,6 @@ fn probe() -> io::Result<()> {
     Err(io::Error::other("only Linux has mount namespaces"))
 }
 
-/// Takes `SCRATCH [PATH SOURCE]... -- COMMAND...`, builds these views, and becomes the command, in the last `PATH`. The
-/// caller deletes `SCRATCH` afterwards. Returns only on failure.
-#[cfg(unix)]
-pub(crate) fn exec_in_views(arguments: &[std::ffi::OsString]) -> io::Result<()> {
-    let mut parts = arguments.splitn(2, |word| word == "--");
-    let (Some([scratch, pairs @ ..]), Some([program, arguments @ ..])) = (parts.next(), parts.next()) else {
-        return Err(io::ErrorKind::InvalidInput.into());
-    };
-    let mut command = std::process::Command::new(program);
-    for [path, source] in pairs.as_chunks().0 {
-        // Deleting a stand-in from inside the namespace would delete the real files that are mounted in it.
-        let view = std::mem::ManuallyDrop::new(View::new(path.as_ref(), source.as_ref(), &[], scratch.as_ref())?);
-        mounts::enter(view.spec())?;
-        command.current_dir(path);
-    }
-    Err(std::os::unix::process::CommandExt::exec(command.args(arguments)))
-}
-
 #[cfg(all(test, unix))]
 mod tests {
     use std::fs;

@@ -197,7 +197,6 @@ impl ShellService {
             }
         }
         set_pwd(&mut command);
-        project::offer_view_builder(&mut command, spec, sandbox_dirs.is_some(), context);
         // Set this last and unconditionally, so that neither the job nor its conda environment can override it.
         command.env(SANDBOXED_VARIABLE, if sandbox_dirs.is_some() { "1" } else { "0" });
         let mut prepared =

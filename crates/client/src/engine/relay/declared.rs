@@ -102,7 +102,7 @@ impl DeclaredFiles {
 
 /// Saves the outputs of many jobs into the same project directories.
 pub(super) struct DeclaredCollector {
-    saved: SavedOutputs,
+    pub(super) saved: SavedOutputs,
     written: HashMap<PathBuf, Object>,
 }
 

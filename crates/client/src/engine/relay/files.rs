@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use super::declared::{DeclaredCollector, DeclaredFiles, work_dir};
 use super::project::{ProjectRequest, RelayedProject, SnapshotRequest, kit_dir};
 use super::sessions::RelaySession;
+use super::steps::{EmptyEntries, GatherRequest};
 use super::variables::InheritRequest;
 use super::{RETRY_INTERVAL, SharedRelay, locked};
 use crate::connection::Connection;
@@ -76,6 +77,7 @@ enum RelayFileRequest {
         set: String,
         is_ok: bool,
     },
+    Gather(GatherRequest),
     /// Moves files that the program has downloaded and checked into the user's directory.
     Install {
         job_id: String,
@@ -92,6 +94,8 @@ struct RelayUpload {
     with: Option<String>,
     /// The user's declared files, uploaded instead of `paths`.
     project: Option<DeclaredFiles>,
+    /// Lays out the declared files for a [step](super::steps).
+    step: Option<EmptyEntries>,
     /// Uploads the whole project instead.
     snapshot: Option<SnapshotRequest>,
     /// Whether the jobs may go to neighbours. The answer then has `LAB_ONLY` if the user's files forbid that.
@@ -166,7 +170,10 @@ impl RelayUploads {
             Some(declared) => {
                 let (inputs, mut answer) = declared.find()?;
                 keep_private(&inputs, &mut answer)?;
-                (inputs.moved_into(&work_dir())?, answer)
+                match &upload.step {
+                    Some(empty) => (empty.add_to(inputs)?, answer),
+                    None => (inputs.moved_into(&work_dir())?, answer),
+                }
             }
             None => (InputFiles::find(&upload.paths, InputNaming::LastPart, &Exclusions::default())?, json!({})),
         };
@@ -307,6 +314,11 @@ fn serve_with_retries(
                 download(shared, job_id, Some(&Json::of(result)), links, &mut |outputs| {
                     locked(&shared.project).as_ref().ok_or_else(no_project)?.merge(set, job, *is_ok, outputs)
                 })
+            }
+            RelayFileRequest::Gather(request) => {
+                let saved = &collector.saved.for_job(&job_id_of(&request.job_id)?);
+                let result = &Json::of(&request.result);
+                download(shared, &request.job_id, Some(result), links, &mut |outputs| request.serve(outputs, saved))
             }
             RelayFileRequest::Install { job_id, from, path } => {
                 return collector.install(&job_id_of(job_id)?, from, path).map(|()| json!({}));

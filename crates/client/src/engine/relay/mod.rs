@@ -12,6 +12,7 @@ mod files;
 mod project;
 mod requests;
 mod sessions;
+mod steps;
 mod variables;
 
 use std::sync::{Arc, Mutex};
@@ -119,7 +120,7 @@ impl JobRelay {
             Ok(head) if ["PROJECT", "UPLOAD", "RELOCATE", "INHERIT", "RESUME"].contains(&&*head.task) => {
                 _ = self.transfers[0].0.send(line)
             }
-            Ok(head) if ["DOWNLOAD", "COLLECT", "MERGE", "INSTALL"].contains(&&*head.task) => {
+            Ok(head) if ["DOWNLOAD", "COLLECT", "MERGE", "GATHER", "INSTALL"].contains(&&*head.task) => {
                 _ = self.transfers[1].0.send(line)
             }
             Ok(head) => locked(&self.shared.sessions).add(head, line),

@@ -32,9 +32,6 @@ use super::{PreparedCommand, ShellService, conda};
 use crate::files::JobProject;
 use crate::{Context, Failure, JobFiles, Workspace, set_unless_given};
 
-/// A job that has this variable gets in it a program that builds views, as Snakemake's steps do.
-const BUILDER_VARIABLE: &str = "MUTIRAO_VIEW";
-
 const RELATIVE_PATHS: &str = "use relative paths, or $JOB_PROJECT";
 
 /// Where one attempt to start a command shows it its project.
@@ -237,19 +234,6 @@ fn name_in(root: &Path, path: &Path) -> Option<PathBuf> {
 fn environment_of(root: &Path, program: &Path) -> Option<PathBuf> {
     let is_environment = |dir: &&Path| ["pyvenv.cfg", "conda-meta"].iter().any(|marker| dir.join(marker).exists());
     name_in(root, program.ancestors().take_while(|dir| dir.starts_with(root)).find(is_environment)?)
-}
-
-/// Sets [`BUILDER_VARIABLE`] if the job asks for it. Without views, it names a program that fails.
-pub(super) fn offer_view_builder(command: &mut Command, spec: &CommandSpec, is_sandboxed: bool, context: &Context) {
-    if !spec.env.contains_key(BUILDER_VARIABLE) {
-        return;
-    }
-    if is_sandboxed || view::unavailable_reason().is_some() {
-        command.env(BUILDER_VARIABLE, "false");
-    } else {
-        load_gpu_driver(context);
-        command.env(BUILDER_VARIABLE, format!("/proc/{}/exe", std::process::id()));
-    }
 }
 
 /// CUDA loads a part of its driver on first use, through a setuid program, which does not work in a user namespace.
