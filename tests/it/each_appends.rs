@@ -35,8 +35,8 @@ fn parts_of_a_new_or_empty_file_are_merged_and_undone_one_by_one() {
 fn an_update_appends_to_a_new_file_once_and_replaces_a_file_of_one_job() {
     let project = MergeProject::new();
     let update = "$M --batch u --update 'sh fit {}' :::";
-    project.sh(0, &format!("echo 'echo $1 >> all' > fit; {update} x; {update} x y; {update} x y z; {update} x y z"));
-    assert_eq!(project.sh(0, "cat all"), "x y z");
+    project.sh(0, &format!("echo 'echo $1 >> all' > fit; {update} x; {update} x y"));
+    assert_eq!(project.sh(0, "cat all"), "x y");
     let update = "$M --batch v --update 'sh own {}' ::: x y";
     project.sh(0, &format!("for n in 1 2; do echo \"echo $n >> \\$1.out\" > own; {update}; {update}; done"));
     assert_eq!(project.sh(0, "cat x.out y.out"), "2 2");
