@@ -19,16 +19,14 @@ use crate::shell::PreparedCommand;
 struct Collector<'a> {
     places: &'a JobPlaces,
     workspace: &'a Workspace,
-    /// Whether the client learns from the observer what the command has written.
-    is_observed: bool,
 }
 
 impl PreparedCommand {
     /// Collects the writes of a command that has exited, or of one job of a resident process. What the user has not
-    /// named counts as lost, unless the command is observed.
+    /// named counts as lost.
     pub(in crate::shell) fn collect_outside(&self, workspace: &Workspace) {
         let places = &self.places;
-        let collector = Collector { places, workspace, is_observed: false };
+        let collector = Collector { places, workspace };
         for (root, path) in &places.roots {
             collector.take_entries(root, path, true);
         }
@@ -129,7 +127,7 @@ impl Collector<'_> {
             }
         } else {
             let moved = self.destination(path).and_then(|destination| merge(entry, &destination));
-            if moved.is_err() || !is_named && !self.is_observed {
+            if moved.is_err() || !is_named {
                 self.record_loss(path);
                 // A resident process's next job must not be blamed for it.
                 let _: io::Result<()> = remove_all(entry);

@@ -316,17 +316,18 @@ impl JobPlaces {
 
     /// Shows one place in every way that is possible. Returns false if the command must not start.
     fn add_place(&mut self, index: usize, site: &mut Site<'_>, spec: &CommandSpec) -> io::Result<bool> {
-        let (earlier, place) = (&self.places[..index], &self.places[index]);
+        let place = &self.places[index];
         let path = &place.path.clone();
         let input_at = |path: &Path| self.places.iter().find(|it| it.path == path && it.input.is_some());
         // An input brings all that lies below it, and an output collects all outputs below it.
-        let outer = earlier.iter().find(|outer| {
+        let outer = self.places[..index].iter().find(|outer| {
             path.starts_with(&outer.path)
                 && (outer.path == *path || input_at(&outer.path).is_some() || place.input.is_none())
                 && !self.holds_job(outer)
         });
         if let Some(outer) = outer {
-            let (is_at_own_path, is_direct) = (outer.is_at_own_path, outer.before.is_some());
+            let is_at_own_path = outer.is_at_own_path;
+            let is_direct = outer.before.is_some();
             let parents = self.roots.iter().find(|(_, stands_for)| *stands_for == outer.path).cloned();
             if let Some((root, above)) = parents
                 && let Some(below) = path.strip_prefix(above).ok().filter(|below| below.file_name().is_some())

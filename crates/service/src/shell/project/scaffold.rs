@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use mutirao_os::FileStamp;
 use mutirao_os::observed::version_at;
 use mutirao_wire::observation::Version;
 
@@ -65,7 +66,7 @@ impl Scaffold {
                 let mut copy = File::create_new(&path)?;
                 io::copy(&mut source, &mut copy)?;
                 copy.set_permissions(source.metadata()?.permissions())?;
-                copy.set_modified(source.metadata()?.modified()?)?;
+                copy.set_modified(FileStamp::of(&source.metadata()?).modified)?;
                 Made::File(version_at(&path))
             }
             Part::Vacant => return Ok(()),
