@@ -404,7 +404,7 @@ fn the_client_depends_on_no_node_crate() {
 
 #[test]
 fn the_process_crate_depends_on_no_node_crate() {
-    let expected = ["dependency-features", "os", "primitives", "process"];
+    let expected = ["dependency-features", "os", "primitives", "process", "ptrace"];
     assert_eq!(Vec::from_iter(transitive_dependencies("process")), expected);
 }
 

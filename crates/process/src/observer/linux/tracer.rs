@@ -134,9 +134,10 @@ impl Tracer {
     fn on_call(&mut self, thread: i32, recorder: &mut Recorder) {
         let Ok(it) = ptrace::getregs(nix::unistd::Pid::from_raw(thread)) else { return };
         #[cfg(target_arch = "x86_64")]
-        let (number, arguments) = (it.orig_rax as c_long, [it.rdi, it.rsi, it.rdx, it.r10, it.r8, it.r9]);
+        let [number, arguments @ ..] = [it.orig_rax, it.rdi, it.rsi, it.rdx, it.r10, it.r8, it.r9];
         #[cfg(target_arch = "aarch64")]
-        let (number, arguments) = (it.regs[8] as c_long, std::array::from_fn(|at| it.regs[at]));
+        let [number, arguments @ ..] = [8, 0, 1, 2, 3, 4, 5].map(|register| it.regs[register]);
+        let number = number as c_long;
         if number != SYS_ptrace {
             calls::record(recorder, thread, number, arguments);
         } else if self.obstacle.is_none() {
