@@ -29,7 +29,10 @@ pub(crate) fn submit(observation: Observation, result: &mut Value, workspace: Op
 impl Workspace {
     /// The report of a command with inputs, which is not yet in its result.
     pub fn take_observation(&self) -> Option<Observation> {
-        locked(&self.observation).take()
+        let mut observation = locked(&self.observation).take()?;
+        // Nothing tells what the attempts before a checkpoint have used.
+        observation.is_incomplete |= self.resumes_with_stdout.get().is_some();
+        Some(observation)
     }
 
     pub fn attach_observation(&self, observation: Observation, result: &mut Value) {
