@@ -4,6 +4,7 @@
 //! Code belongs here if it does not depend on any message type. This crate uses no sockets, clocks, threads or
 //! randomness. Crates that handle messages reach it through `wire`; the others depend on it directly.
 
+pub mod changed_paths;
 pub mod fingerprint;
 mod invalid_input;
 mod json_hints;

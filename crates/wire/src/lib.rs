@@ -91,7 +91,9 @@ pub use jobs::{
 pub use json::Json;
 pub use message::*;
 pub use mutirao_primitives::limits::*;
-pub use mutirao_primitives::{InvalidInput, JsonStream, Stream, json_mistake, observation, shell, text, time};
+pub use mutirao_primitives::{
+    InvalidInput, JsonStream, Stream, changed_paths, json_mistake, observation, shell, text, time,
+};
 pub use names::*;
 pub use protocol::{Protocol, encode_client_greeting};
 pub use workers::control::*;

@@ -10,6 +10,7 @@ mod outdated;
 mod output_digests;
 mod owners;
 mod records;
+mod used_outputs;
 mod versions;
 
 use dependencies::DependencyGates;

@@ -96,6 +96,11 @@ impl BatchEditor<'_> {
     /// Whether a job ran with its dependencies' current outputs. True if it has no dependencies or has not started;
     /// `None` while they are unfinished.
     pub(super) fn has_current_outputs(&mut self, number: JobNumber) -> Option<bool> {
+        Some(self.has_same_outputs(number)? || self.changed_use(number) == Some(None))
+    }
+
+    /// Like [`BatchEditor::has_current_outputs`], but every output that the job could see counts as used.
+    pub(super) fn has_same_outputs(&mut self, number: JobNumber) -> Option<bool> {
         let Some(job) = self.table.get(number).filter(|job| job.attempt > 0 && job.after().is_some()) else {
             return Some(true);
         };

@@ -18,6 +18,7 @@ use mutirao_wire::{Json, ServiceName};
 
 use super::BatchEditor;
 use super::dependencies::DependencyCondition;
+use super::used_outputs::{SideEffects, split_report};
 use crate::queue::job::{Job, JobState};
 
 /// Longer patterns are treated as matching everything, because compiling them would stall the node.
@@ -34,6 +35,8 @@ pub(super) struct OutputDigests {
     summaries: u64,
     /// The digest of each path. A path that is empty or ends with `/` stands for all files below it.
     files: BTreeMap<String, PathDigest>,
+    /// What else the jobs have changed for their dependents.
+    pub(super) effects: SideEffects,
 }
 
 /// The digests of one path, summed over all jobs that wrote it.
@@ -49,7 +52,7 @@ struct PathDigest {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct OutputVersion {
     pub(super) id: u64,
-    dependencies: Vec<Arc<OutputDigests>>,
+    pub(super) dependencies: Vec<Arc<OutputDigests>>,
 }
 
 impl OutputVersion {
@@ -87,6 +90,11 @@ impl OutputVersion {
 }
 
 impl OutputDigests {
+    /// Each path with the digest of its content.
+    pub(super) fn contents(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.files.iter().map(|(path, file)| (path.as_str(), file.content))
+    }
+
     /// The entries that the patterns `take` may select, or all entries if there are no patterns.
     fn selected(&self, take: &[String]) -> BTreeMap<&String, &PathDigest> {
         if take.is_empty() {
@@ -149,6 +157,7 @@ impl BatchEditor<'_> {
     fn add_job_outputs(&self, number: JobNumber, job: &Job, nth: usize, all: &mut OutputDigests) -> String {
         let JobState::Ended(end) = &job.state else { return String::new() };
         let result = end.result.as_ref().map_or_else(Json::null, ResourceUsage::strip_from);
+        let (result, report) = split_report(result);
         let options = job.options();
         let is_truncated = result.as_str() == RESULT_IN_FILE || result.as_str().contains("_LEFT_OUT\"");
         let has_inputs = options.and_then(|it| it.files.as_ref()).is_some_and(|set| !is_optional(set.as_str()));
@@ -187,6 +196,8 @@ impl BatchEditor<'_> {
         let row = options.and_then(|options| options.row.as_ref());
         let values = row.and_then(|row| row.member("INPUTS"));
         all.unordered = all.unordered.wrapping_add(digest([text(values.as_ref(), &outputs)]));
+        let unobserved = (!has_files).then(|| digest([text(values.as_ref(), &outputs)]));
+        all.effects.add(report, &attached["DELETED"], unobserved);
         all.summaries = digest([all.summaries.to_string(), text(row, if is_truncated { &outputs } else { &printed })]);
         text(row, &outputs)
     }

@@ -92,6 +92,8 @@ pub(super) struct BatchTable {
     /// A one-entry cache: from a hash of an output version and file patterns to the digests of the files that they
     /// select.
     pub(super) digest_cache: Option<(u64, [u64; 2])>,
+    /// Likewise, from the ids of two output versions to their difference.
+    pub(super) changes_cache: Option<([u64; 2], super::used_outputs::ChangedOutputs)>,
 }
 
 impl BatchRecord {

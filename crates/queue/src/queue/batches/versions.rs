@@ -56,8 +56,8 @@ pub(super) struct VersionReview {
     /// version's id, its job count, and whether jobs ran with other versions too.
     cache_key: Vec<(u64, u64, u64, bool)>,
     is_outdated: bool,
-    /// The output versions that updates have replaced, by id. They are kept to report which file changed.
-    replaced: BTreeMap<u64, OutputVersion>,
+    /// The output versions that updates have replaced, by id. They tell which files have changed.
+    pub(super) replaced: BTreeMap<u64, OutputVersion>,
 }
 
 impl<'q> BatchReader<'q> {
@@ -102,14 +102,20 @@ impl BatchEditor<'_> {
         batch.review.cache_key = cache_key;
         let mut is_outdated = false;
         let mut stamps = Vec::new();
+        let mut unaffected = Vec::new();
         for number in self.reader().versioned_jobs(name) {
             let is_mixed =
                 self.table.get(number).and_then(Job::after).is_some_and(|after| mixed.contains(&gate_key(after)));
             match self.has_current_outputs(number) {
                 Some(true) if is_mixed => stamps.push(self.current_stamp(number)),
+                Some(true) if self.has_same_outputs(number) == Some(false) => unaffected.push(number),
                 Some(false) => is_outdated = true,
                 _ => {}
             }
+        }
+        // The replaced version would not survive a restart. Moving only some jobs would make the batch mixed.
+        if !is_outdated {
+            stamps.extend(unaffected.into_iter().map(|number| self.current_stamp(number)));
         }
         self.records.all.entry(name.clone()).and_modify(|batch| batch.review.is_outdated = is_outdated);
         self.gates.mark_changed(name);
@@ -143,6 +149,9 @@ impl BatchEditor<'_> {
 
     /// Finds an input file that has changed since a job ran, if a snapshot of the earlier version exists.
     pub(super) fn changed_file(&mut self, number: JobNumber) -> Option<String> {
+        if let Some(used) = self.changed_use(number) {
+            return used;
+        }
         let current = self.version_for(number)?;
         let job = self.table.get(number)?;
         let earlier = self.records.all.get(job.batch()?)?.review.replaced.get(&job.version()?)?;
