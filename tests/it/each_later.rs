@@ -4,11 +4,12 @@
 use crate::lab::lab;
 use crate::support::account::Account;
 
-/// Starts a lab with a project whose jobs block while `~/hold` exists.
+/// Starts a lab with a project whose jobs block while `~/.cache/hold` exists. An update ignores such a file in a cache.
 fn project() -> Account {
     let ana = lab("alpha");
-    let script = "echo $1 >> ~/starts; while [ -e ~/hold ]; do sleep 0.05; done; seq 999 > big$1; echo $1 > r$1";
-    ana.ok(&format!("mkdir p; touch starts; echo '{script}' > p/model"));
+    let script =
+        "echo $1 >> ~/.cache/starts; while [ -e ~/.cache/hold ]; do sleep 0.05; done; seq 999 > big$1; echo $1 > r$1";
+    ana.ok(&format!("mkdir -p p .cache; touch .cache/starts; echo '{script}' > p/model"));
     ana
 }
 
@@ -16,7 +17,7 @@ fn each(options: &str, values: &str) -> String {
     format!("node each --input model {options} 'sh model {{}}' ::: {values} 2>&1")
 }
 
-const STARTS: &str = "sort starts | xargs; : > starts";
+const STARTS: &str = "sort .cache/starts | xargs; : > .cache/starts";
 
 #[test]
 fn suggested_commands_work_without_the_launcher() {
@@ -50,9 +51,9 @@ fn the_outputs_of_a_detached_run_are_saved_under_their_names() {
 fn another_output_reruns_a_job_only_if_the_file_is_not_stored() {
     let ana = project();
     let update = |options: &str| format!("cd p; {}", each(&format!("--batch a --update {options}"), "1 2"));
-    ana.ok(&format!("touch hold; {}", update("--detach")));
+    ana.ok(&format!("touch .cache/hold; {}", update("--detach")));
     assert!(ana.ok(&update("--detach --output r{}")).contains("2 kept"));
-    ana.ok("rm hold; cd p; node batch results a --wait; cat r1 r2");
+    ana.ok("rm .cache/hold; cd p; node batch results a --wait; cat r1 r2");
     ana.ok(&format!("{}; cat big1 big2", update("--output big{}")));
     assert_eq!(ana.ok(STARTS), "1 2");
     ana.fails(&format!("touch p/old1 p/old2; {}", update("--output old{}")), "2 failed");
@@ -63,8 +64,11 @@ fn another_output_reruns_a_job_only_if_the_file_is_not_stored() {
 fn only_a_named_run_with_the_same_inputs_is_resumed_the_next_day() {
     let ana = project();
     for (options, values, starts) in [("--batch a", "1", "1"), ("--batch b", "1 2", "1 1 2"), ("", "1", "1 1")] {
-        let wait = "until [ -s ~/starts ]; do sleep 0.05; done";
-        ana.ok(&format!("touch hold; cd p; {} & {wait}; kill -9 $!; wait; rm ~/hold", each(options, "1")));
+        let wait = "until [ -s ~/.cache/starts ]; do sleep 0.05; done";
+        ana.ok(&format!(
+            "touch .cache/hold; cd p; {} & {wait}; kill -9 $!; wait; rm ~/.cache/hold",
+            each(options, "1")
+        ));
         ana.ok("touch -d '3 days ago' .local/state/mutirao/submissions/*");
         let output = ana.ok(&format!("cd p; {}", each(options, values)));
         assert_eq!(ana.ok(STARTS), starts, "{output}");

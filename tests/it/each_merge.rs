@@ -366,8 +366,8 @@ fn a_failed_jobs_log_replaces_that_of_the_last_success() {
     let each = r#"$M "cat {} | tee {}.csv > {}.log; echo {} >> $PWD/../runs; ! grep -q bad {}" ::: a b"#;
     project.sh(1, &format!("{each}; echo 5 > a; echo bad > b; {each}"));
     assert_eq!(project.sh(0, "cat b.log b.csv"), "bad 2");
-    project.sh(0, &format!("rm ../runs; echo 3 > b; {each}"));
-    assert_eq!(project.sh(0, "cat b.log b.csv ../runs"), "3 3 b");
+    project.sh(0, &format!("echo 3 > b; {each}"));
+    assert_eq!(project.sh(0, "cat b.log b.csv; tail -n +5 ../runs"), "3 3 b");
     assert_contains(&project.sh(1, "$M ::: 'echo more >> b.log; false'"), r#"failed jobs to "b.log" were not merged"#);
 }
 

@@ -13,7 +13,9 @@ const ASK: &str = "git describe --always --dirty; git status -s; git log --all -
 fn sh(project: &MergeProject, code: i32, script: &str) -> String {
     let settings = "[user]\nname = Ana\nemail = ana@example.org\n[protocol \"file\"]\nallow = always";
     let file = project.fixture.directory.path().join("gitconfig");
-    std::fs::write(&file, settings).unwrap();
+    if !file.exists() {
+        std::fs::write(&file, settings).unwrap();
+    }
     project.sh(code, &format!("export GIT_CONFIG_GLOBAL={file:?}; set -e; {script}"))
 }
 

@@ -88,6 +88,7 @@ impl EachFileArgs {
             template: Some(args.inputs.command.clone().unwrap_or_default()),
             merges,
             tracks_edits: project.is_some() || !self.output.is_empty(),
+            has_setup: job.has_setup(),
             discards,
             is_update: job.update,
             again: args.again,

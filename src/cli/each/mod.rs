@@ -228,7 +228,6 @@ fn watch(run: &BatchRun, batch: &BatchName, printer: &ResultPrinter<'_>) -> CliR
 impl EachArgs {
     /// `is_shared` means that the jobs run in one of the user's directories.
     fn plan(&self, total: Option<usize>, is_shared: bool) -> BatchPlan {
-        let has_inputs = !self.files.input.is_empty() || !self.files.dataset.is_empty();
         let settings = PlanSettings {
             total,
             withholds_input: !self.inputs.reads_stdin(&self.parallel) && has_piped_input(),
@@ -239,7 +238,7 @@ impl EachArgs {
             discards_files: !self.files.discard.is_empty(),
             output_dir: self.output_dir.clone(),
             is_private: !is_shared && !self.job.update,
-            ..self.job.settings(self.again, has_inputs, self.workdir.is_none())
+            ..self.job.settings(self.again, self.workdir.is_none())
         };
         self.job.plan(&self.request.to, settings)
     }

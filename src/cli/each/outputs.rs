@@ -6,6 +6,7 @@ use std::io;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use indicatif::ProgressBar;
 use mutirao_batch::collect::{Collector, Delivery, InputOrder, Rerun};
+use mutirao_client::batches::BatchUses;
 use mutirao_client::command_result::exit_code;
 use mutirao_client::engine::BatchPlan;
 use mutirao_client::engine::exchange::PipelinedRequests;
@@ -41,6 +42,7 @@ pub(super) struct EachCollector<'a> {
     /// The number of inputs, or 0 if it is not known.
     total: usize,
     has_files: bool,
+    uses: BatchUses,
     is_shared: bool,
     /// The channel to the submitting thread, used only if the number of unfinished jobs is limited. It closes when
     /// collection stops.
@@ -83,7 +85,8 @@ impl<'a> EachCollector<'a> {
         collector.failures.project = transaction.project().cloned();
         let printer = ResultPrinter { request: &args.request, batch, bar, collector, links: Default::default() };
         let (feedback, receiver) = unbounded();
-        (EachCollector { args, printer, total, has_files: plan.has_files(), is_shared, feedback }, receiver)
+        let uses = plan.uses.clone();
+        (EachCollector { args, printer, total, uses, has_files: plan.has_files(), is_shared, feedback }, receiver)
     }
 
     pub(super) fn run(mut self, jobs: &SpillQueue<InputInfo>) -> CollectOutcome {
@@ -92,6 +95,7 @@ impl<'a> EachCollector<'a> {
         exchange.may_gather = self.args.max_in_flight().is_none();
         let outcome = collect_results(jobs, exchange, None, &mut |ended, _| {
             self.printer.bar.set_length(jobs.count().max(self.total as u64));
+            ended.iter().for_each(|job| self.uses.on_collected(job));
             ended.iter().try_for_each(|job| self.on_job_end(job, &mut progress))
         });
         if self.is_shared {

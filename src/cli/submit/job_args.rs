@@ -233,18 +233,16 @@ impl JobSettings {
     }
 
     /// The settings of a run that `submit` and `each` have in common. `refuses_copy` is as in [`TerminalSurvey`].
-    pub(crate) fn settings(&self, again: bool, has_inputs: bool, refuses_copy: bool) -> PlanSettings {
+    pub(crate) fn settings(&self, again: bool, refuses_copy: bool) -> PlanSettings {
         let here = self.project.get().map_or_else(|| std::env::current_dir().unwrap_or_default(), Project::directory);
         let mut survey = TerminalSurvey::new(here);
         survey.refuses_copy = refuses_copy;
-        let has_inputs = has_inputs || self.project.get().is_some();
         PlanSettings {
             again,
             is_interactive: std::io::IsTerminal::is_terminal(&std::io::stderr()),
             confirm: confirmation::is_possible().then_some(confirmation::ask),
             survey: Some(survey),
             inherited: self.inherited.clone(),
-            misses_edits: self.update && !has_inputs && !again && self.options().after.is_none(),
             ..PlanSettings::default()
         }
     }

@@ -17,6 +17,7 @@ use mutirao_batch::job_file::{CheckedJob, JobFileDefaults, JobFileReader, JobPos
 use mutirao_batch::result_lines::{FileJobInfo, row, rows};
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::advisor::JobAdvisor;
+use mutirao_client::batches::BatchUses;
 use mutirao_client::command_result::is_truncated;
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::command::CommandOptions;
@@ -79,7 +80,8 @@ pub(crate) fn submit(args: &SubmitArgs, path: &Path) -> CliResult {
         if args.wait.is_some() { RESUME_AND_WAIT_HINT } else { RESUME_HINT }.to_owned(),
         &bar,
     )?;
-    let collect = |accepted: &_| args.wait.map(|wait| wait_for(args, wait, total, &bar, accepted));
+    let uses = run.plan.uses.clone();
+    let collect = |accepted: &_| args.wait.map(|wait| wait_for(args, wait, total, &bar, &uses, accepted));
     let (summary, results) = run.submit_all(&mut jobs, &|progress| watch.update(progress), collect)?;
     jobs.finish(summary, results, &watch)
 }
@@ -390,6 +392,7 @@ fn wait_for(
     wait: WaitLimit,
     total: usize,
     bar: &ProgressBar,
+    uses: &BatchUses,
     accepted: &SpillQueue<FileJobInfo>,
 ) -> CollectResult {
     let until = wait.0.map(|wait| Instant::now() + wait);
@@ -401,6 +404,7 @@ fn wait_for(
         PipelinedRequests::long_polling(&args.to.open(), show),
         until,
         &mut |jobs, counts| {
+            jobs.iter().for_each(|job| uses.on_collected(job));
             for job in jobs.iter().filter(|job| job.result.is_some_and(is_truncated)) {
                 truncated += 1;
                 let id = printable(job.id.as_str());

@@ -222,10 +222,8 @@ impl SubmitArgs {
     }
 
     fn plan(&self) -> BatchPlan {
-        let has_inputs = !self.files.input.is_empty() || !self.files.dataset.is_empty();
         let reads_stdin = self.files.reads_stdin() || self.file.as_deref().is_some_and(is_dash);
         let mut settings = PlanSettings {
-            has_default_dir: self.has_default_dir(),
             withholds_input: !reads_stdin && has_piped_input(),
             wait: self.time_limit(),
             default_bash: self.default_bash(),
@@ -235,7 +233,7 @@ impl SubmitArgs {
             shows_answers: self.json && self.wait.is_none(),
             is_private: !self.files.input.is_empty(),
             flattened: self.files.input.clone(),
-            ..self.job.settings(self.again, has_inputs, self.for_make || self.workdir.is_none())
+            ..self.job.settings(self.again, self.for_make || self.workdir.is_none())
         };
         settings.unsent_files.outputs.clone_from(&self.files.output);
         self.job.plan(&self.to, settings)

@@ -71,6 +71,7 @@ pub(super) fn submit(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Cl
     if draft.done_by.is_some() {
         return Ok(report());
     }
+    let uses = plan.uses.clone();
     let mut master = transaction.prepare_single(plan, job, &mut draft)?;
     let following = match (draft.options.retry_on_exit, &draft.options.checkpoint) {
         (true, None) => Following::EveryAttempt,
@@ -108,6 +109,11 @@ pub(super) fn submit(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Cl
     hint.iter().for_each(|hint| eprintln!("{hint}"));
     if let Some(signal) = signal {
         make::die_of(signal);
+    }
+    if let (Some(batch), Some(_)) = (&batch, args.time_limit())
+        && let Some(why) = uses.check_running_jobs(&master, batch)
+    {
+        return Err(why.into());
     }
     Ok(if code == exit::OK { merged } else { code })
 }
@@ -239,6 +245,7 @@ impl SubmitArgs {
             template: Some(String::new()),
             merges,
             tracks_edits: self.job.update && !self.files.input.is_empty() && (merges || !self.files.output.is_empty()),
+            has_setup: self.job.has_setup(),
             is_update: self.job.update,
             again: self.again,
             is_detached: self.detach,

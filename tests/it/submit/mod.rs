@@ -36,3 +36,5 @@ mod trees;
 mod undo;
 #[cfg(unix)]
 mod update;
+#[cfg(target_os = "linux")]
+mod used_files;

@@ -111,15 +111,15 @@ impl PipelineProject {
     }
 
     /// Writes the project's files, which updates their modification times. Each successful job appends its name to the
-    /// file `ran`.
+    /// file `.cache/ran`. The files that steer the jobs are there too, so that an update ignores them.
     fn write(&self, user: &Account) {
         let home = user.path("").display().to_string();
         let [prepare, model, merge] = self.scripts;
         let model = format!(
-            "test ! -e {home}broken-$1 || exit 1
+            "test ! -e {home}.cache/broken-$1 || exit 1
             test -s $1.half || echo {home} $1 $(cat base $1 built sent/* {home}placed/*) {model} >$1.half
-            test ! -e {home}slow || exec sleep 1000
-            while test -e {home}held; do echo $1 >{home}waiting-$1-$$; sleep 0.05; done
+            test ! -e {home}.cache/slow || exec sleep 1000
+            while test -e {home}.cache/held; do echo $1 >{home}.cache/waiting-$1-$$; sleep 0.05; done
             tee out <$1.half"
         );
         let scripts = [
@@ -129,7 +129,7 @@ impl PipelineProject {
         ];
         let write = |name: &str, text: String| fs::write(user.path(name), text).unwrap();
         for ((name, script), comment) in scripts.into_iter().zip(self.comments) {
-            write(&format!("{name}.sh"), format!("# {comment}\n{script}\necho $1 >> {home}ran\n"));
+            write(&format!("{name}.sh"), format!("# {comment}\n{script}\necho $1 >> {home}.cache/ran\n"));
         }
         NAMES.iter().for_each(|name| write(name, format!("{}\n", self.data[name])));
         write("list", lines(&self.inputs));
@@ -217,17 +217,19 @@ fn inject_fault(fault: PipelineFault, lab: &Account, user: &Account, project: &m
             user.ok(&format!(
                 "{detached} {MODEL} <list; rm -rf later; node batch results sweep --wait --output-dir later"
             ));
-            user.ok(&format!("cp ran ran.before; ({PLAIN_LOOP}); mv ran.before ran"));
+            user.ok(&format!("cp .cache/ran ran.before; ({PLAIN_LOOP}); mv ran.before .cache/ran"));
             assert_eq!(user.ok("sort later/*/files/out"), user.ok("sort fresh/after/sweep/*/out"));
         }
         PipelineFault::Limits => {
             let count = changed.iter().filter(|name| NAMES.contains(name)).count();
-            user.ok(&format!("touch held; {detached} --job-timeout 500 --memory 100M --priority 3 {MODEL} <list"));
-            user.until(&format!("test $(ls | grep -c ^waiting-) = {}", count.min(3)));
+            user.ok(&format!(
+                "touch .cache/held; {detached} --job-timeout 500 --memory 100M --priority 3 {MODEL} <list"
+            ));
+            user.until(&format!("test $(ls .cache | grep -c ^waiting-) = {}", count.min(3)));
             let raised = "--job-timeout 900 --memory 200M --priority 6";
             let report = user.ok(&format!("{detached} {raised} {MODEL} <list 2>&1"));
             assert!(report.contains(" 0 to run"), "{report}");
-            user.ok("rm held; node batch show sweep --wait; rm -f waiting-*");
+            user.ok("rm .cache/held; node batch show sweep --wait; rm -f .cache/waiting-*");
         }
         PipelineFault::Restart => {
             sweep("", false);
@@ -247,17 +249,17 @@ fn inject_fault(fault: PipelineFault, lab: &Account, user: &Account, project: &m
             user.ok("! node batch results sweep");
         }
         PipelineFault::Failure(name) => {
-            user.ok(&format!("touch broken-{name}"));
+            user.ok(&format!("touch .cache/broken-{name}"));
             sweep("", changed.contains(&name));
             if changed.contains(&name) && changed.contains(&"report") {
                 assert!(user.ok(&format!("{REPORT} -- sh merge.sh")).contains("DELAYED"));
             }
-            user.ok("rm broken-*");
+            user.ok("rm .cache/broken-*");
         }
         PipelineFault::Timeout(is_edited) => {
-            user.ok("touch slow");
+            user.ok("touch .cache/slow");
             sweep("--job-timeout 1 --attempts 1", NAMES.iter().any(|name| changed.contains(name)));
-            user.ok("rm slow");
+            user.ok("rm .cache/slow");
             if is_edited {
                 project.edit(ProjectEdit::Shared(1), &[]);
                 project.write(user);
@@ -284,7 +286,7 @@ fn check(seed: u64) {
         let (user, project, history) = &mut users[usize::from(is_second)];
         edits.into_iter().for_each(|edit| project.edit(edit, history));
         project.write(user);
-        user.ok(&format!(": >ran; {PREPARE}"));
+        user.ok(&format!("mkdir -p .cache; : >.cache/ran; {PREPARE}"));
         inject_fault(fault, &lab, user, project);
         let has_remark = fault == PipelineFault::EditedReport && !project.done.is_empty();
         if has_remark {
@@ -292,7 +294,7 @@ fn check(seed: u64) {
         }
         user.ok(&format!("{PREPARE}; {SWEEP} {MODEL} <list; {REPORT} --output report -- sh merge.sh"));
 
-        let ran = user.ok("sort ran");
+        let ran = user.ok("sort .cache/ran");
         let mut ran = Vec::from_iter(ran.lines());
         let mut changed = project.changed();
         // A killed node may lose the result of a finished job, which then runs again.

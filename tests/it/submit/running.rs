@@ -34,7 +34,7 @@ fn higher_limits_apply_to_a_running_job() {
         "1 kept, 0 to run, options of 1 changed in place",
     );
     fixture.touch("go");
-    update("--job-timeout 60 --memory 200M --wait");
+    fixture.node("batch results b --wait");
     assert_eq!(fixture.read("starts"), "x\n");
 }
 

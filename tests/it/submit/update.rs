@@ -16,10 +16,9 @@ fn an_update_says_what_changes_and_a_dry_run_only_says_it() {
     let fixture = CliFixture::new(&[]);
     let _worker = fixture.worker("2");
     let with = |options: &str| format!("each --batch b --output-dir out {options} 'echo {{}}; test {{}} != 2'");
-    fixture.exits(1, &with(""), "1\n2\n3\n");
-    let (plan, output) = fixture.exits(0, &with("--update --dry-run"), "4\n2\n1\n");
+    fixture.exits(1, &with("--update"), "1\n2\n3\n");
+    let (plan, _) = fixture.exits(0, &with("--update --dry-run"), "4\n2\n1\n");
     assert_eq!(plan, "b: 1 kept, 2 to run (1 failed before, 1 new), 1 to remove\n");
-    assert_contains(&output, "cannot see changes of files that are not sent");
     fixture.exits(2, &with("--update"), "");
     assert_contains(&fixture.exits(0, &with("--update"), "4\n3\n1\n").1, "2 kept, 1 to run (1 new), 1 to remove");
     let table = fixture.node("batch results b --table");

@@ -5,12 +5,15 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Bound;
 
 use mutirao_wire::batch::{BatchJob, NewPosition, digest};
 use mutirao_wire::command::{CommandSpec, may_have_datasets};
 use mutirao_wire::option_table::{JOB_OPTIONS, appended_identity};
 use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit};
+
+use super::uses::{CHANGED_FILES, MAX_NAMED, Outdated};
 
 /// Digests of everything that determines a job's result, except the outputs of its dependencies, which the master
 /// compares.
@@ -174,6 +177,8 @@ pub(crate) struct BatchComparison {
     keepable: BTreeSet<([u64; 3], Option<u64>, Reverse<usize>)>,
     /// The indexes of the existing jobs that no new job has matched yet, by input.
     unclaimed: BTreeSet<(Option<u64>, Reverse<usize>)>,
+    /// The verdicts on the uses of the existing jobs that were checked, by their indexes.
+    checked: BTreeMap<usize, Option<Outdated>>,
     /// Maps job ids to indexes in `existing`. Built on first use.
     indexes: Option<BTreeMap<JobId, usize>>,
     pub(super) to_remove: Vec<JobId>,
@@ -215,6 +220,50 @@ impl BatchComparison {
             comparison.existing.push(Some(job));
         }
         comparison
+    }
+
+    /// The existing jobs that are neither kept nor removed yet, oldest first. None if all are discarded anyway.
+    pub(crate) fn existing(&self) -> impl Iterator<Item = &BatchJob> {
+        self.existing.iter().take(if self.discards_all { 0 } else { usize::MAX }).flatten()
+    }
+
+    /// The identity under which a job is stored that has the input and command of `new`, and that `check` does not find
+    /// outdated. It is `new` if there is none. `check` also gets the job's digest of files, and those that fail it can no
+    /// longer be kept.
+    pub(crate) fn find_current(
+        &mut self,
+        new: JobIdentity,
+        check: &dyn Fn(&BatchJob, u64) -> Option<Outdated>,
+    ) -> JobIdentity {
+        if self.discards_all {
+            return new;
+        }
+        let key = |files| [new.input, new.command, files];
+        let mut after = Bound::Included((key(0), None, Reverse(usize::MAX)));
+        let mut best = None;
+        while let Some(&entry) = self.keepable.range((after, Bound::Unbounded)).next()
+            && let ([input, command, files], _, Reverse(index)) = entry
+            && [input, command] == [new.input, new.command]
+        {
+            after = Bound::Excluded(entry);
+            let Some(job) = &self.existing[index] else { continue };
+            if self.checked.entry(index).or_insert_with(|| check(job, files)).is_some() {
+                self.keepable.remove(&entry);
+            } else if job.status.is_ended() {
+                best = best.into_iter().chain([(job.is_displaced, files != new.files, files)]).min();
+                after = Bound::Excluded((key(files), Some(u64::MAX), Reverse(0)));
+            } else {
+                best = Some((false, false, files));
+            }
+        }
+        // The summary gives the reason even if the job could not have been kept anyway.
+        if let (None, Some(index)) = (best, self.earlier_index(new.input))
+            && let Some(job) = &self.existing[index]
+            && let Some(old) = JobIdentity::from_job(job)
+        {
+            self.checked.entry(index).or_insert_with(|| check(job, old.files));
+        }
+        best.map_or(new, |(.., files)| JobIdentity { files, ..new })
     }
 
     /// Matches the next new job against the existing ones. Returns the id of the job to keep in its place, if any.
@@ -283,38 +332,40 @@ impl BatchComparison {
         unfinished.and_then(JobIdentity::from_job).is_some_and(|old| old.work_key() == identity.work_key())
     }
 
-    /// The keepable jobs that differ from `new` only in their command. Empty if one matches exactly.
-    pub(crate) fn with_other_command(&self, new: JobIdentity) -> Vec<&BatchJob> {
+    /// The keepable jobs with the input of `new`, but another command.
+    pub(crate) fn with_other_command(&self, new: JobIdentity) -> impl Iterator<Item = &BatchJob> {
         let versions = self.keepable.range(([new.input, 0, 0], None, Reverse(usize::MAX))..);
-        let versions = versions.take_while(|([input, ..], ..)| *input == new.input);
-        let mut found = Vec::new();
-        for (work, _, Reverse(index)) in versions.filter(|([.., files], ..)| *files == new.files) {
-            if *work == new.work_key() {
-                return Vec::new();
-            }
-            found.extend(&self.existing[*index]);
-        }
-        found
+        let versions = versions.take_while(move |([input, ..], ..)| *input == new.input);
+        let others = versions.filter(move |([_, command, _], ..)| *command != new.command);
+        others.filter_map(|(.., Reverse(index))| self.existing[*index].as_ref())
     }
 
     /// The job that a new one with this input would replace.
     pub(crate) fn earlier_version(&self, input: u64) -> Option<&BatchJob> {
+        self.existing[self.earlier_index(input)?].as_ref()
+    }
+
+    fn earlier_index(&self, input: u64) -> Option<usize> {
         let versions = (Some(input), Reverse(usize::MAX))..=(Some(input), Reverse(0));
-        let (_, Reverse(index)) = self.unclaimed.range(versions).next()?;
-        self.existing[*index].as_ref()
+        self.unclaimed.range(versions).next().map(|(_, Reverse(index))| *index)
     }
 
     /// Marks the previous version of a job as replaced, and returns the reason. `None` if there is no previous version.
     fn replace(&mut self, new: JobIdentity) -> Option<&'static str> {
-        let input = Some(new.input);
-        let (_, Reverse(index)) = *self.unclaimed.range((input, Reverse(usize::MAX))..=(input, Reverse(0))).next()?;
-        self.unclaimed.remove(&(input, Reverse(index)));
+        let index = self.earlier_index(new.input)?;
+        self.unclaimed.remove(&(Some(new.input), Reverse(index)));
         let job = self.existing[index].as_ref()?;
         let old = JobIdentity::from_job(job)?;
+        let checked = self.checked.get(&index);
+        let outdated = checked.and_then(Option::as_ref);
+        if self.report.changed.len() <= MAX_NAMED {
+            self.report.changed.extend(outdated.iter().flat_map(|it| &it.files).chain(&job.changed).cloned());
+        }
         let why = match job.status {
             _ if old.conda != new.conda => "with changed conda packages",
             _ if old.command != new.command => "with a changed command, directory or variable",
-            _ if old.files != new.files => "with changed input files",
+            _ if checked.is_none() && old.files != new.files => CHANGED_FILES,
+            _ if let Some(outdated) = outdated => outdated.why,
             JobStatus::Nok | JobStatus::Buried => "failed before",
             JobStatus::Cancelled => "cancelled before",
             _ if job.is_lost => "with lost outputs",
@@ -327,7 +378,8 @@ impl BatchComparison {
         };
         // Do not resume a job that failed with the same limits, because its checkpoint may have caused the failure.
         let may_resume = job.status != JobStatus::Ok && (job.status != JobStatus::Nok || old.settings != new.settings);
-        if may_resume && old.work_key() == new.work_key() && !job.is_outdated && !self.discards_all {
+        let is_current = old.work_key() == new.work_key() && !job.is_outdated && outdated.is_none();
+        if may_resume && is_current && !self.discards_all {
             self.unfinished = Some((index, job.clone()));
         }
         // Keep a successful result until the update ends, but remove any other job now, so that it uses no slot.

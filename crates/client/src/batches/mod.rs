@@ -9,6 +9,7 @@ mod reschedule;
 mod summary;
 mod unfetched;
 mod update;
+pub(crate) mod uses;
 mod warnings;
 
 pub(crate) use comparison::{BatchComparison, JobIdentity};
@@ -20,6 +21,7 @@ pub use owners::current_user;
 pub use summary::{BatchSummary, MasterBatches, jobs_of};
 pub use unfetched::Thoroughness;
 pub(crate) use update::{BatchUpdate, discard_displaced};
+pub use uses::BatchUses;
 pub(crate) use warnings::UpdateWarnings;
 
 use crate::engine::{self, BatchMode, BatchPlan, JobDraft};
@@ -65,7 +67,7 @@ impl Client {
 
     /// Makes a batch consist of these jobs, and returns their ids in the same order. A job from an earlier update is
     /// kept unless it has failed, or its parameters, the content of its [upload](Client::upload) or the outputs of its
-    /// dependencies have changed. All other jobs of the batch are stopped and removed. A later update restores those
+    /// dependencies have changed, or it is a command without an upload. All other jobs of the batch are stopped and removed. A later update restores those
     /// that succeeded in a private directory, as long as the master has space to keep them.
     ///
     /// The jobs' keys are ignored. A job whose dependencies have not finished runs again, so wait for them first. After

@@ -30,7 +30,7 @@ const JOBS_PER_REQUEST: usize = 350;
 pub(crate) struct BatchUpdate {
     connection: Connection,
     pub(crate) summary: BatchSummary,
-    query: BatchQuery,
+    pub(crate) query: BatchQuery,
     pub(crate) comparison: BatchComparison,
     /// The jobs removed from the batch so far because others replace them.
     pub(crate) removed: Vec<JobId>,

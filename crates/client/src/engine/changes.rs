@@ -1,9 +1,8 @@
-//! Finds which changed files and inherited variables cause an update to rerun jobs, so that they can be shown to the
-//! user.
+//! Remembers the variables, the directory and the named inputs of a batch's last run, in `inputs/BATCH` in the client's
+//! state directory.
 //!
-//! A master knows only a digest of a job's inputs. So the client records the files behind its last run's digests in
-//! `inputs/BATCH` in its state directory. Without it, the changed files are just not named, and jobs from before
-//! variables were passed [count as current](InputChanges::keeps_jobs_without_variables).
+//! A master knows only a digest of a job's variables. Without the record, the changed ones are just not named, and jobs
+//! from before variables were passed [count as current](InputChanges::keeps_jobs_without_variables).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,28 +16,22 @@ use serde::{Deserialize, Serialize};
 
 use super::BatchPlan;
 use super::terminal::InheritedEnv;
+use crate::batches::uses::MAX_NAMED;
 use crate::batches::{BatchComparison, JobIdentity};
 use crate::files::incidental::named_paths;
 use crate::files::inputs::InputFiles;
 
-/// The maximum number of files listed in a message.
-pub(super) const MAX_NAMED: usize = 5;
-
-/// Recording stops once a run's jobs have this many input files of their own (not shared) in total. A job without any
-/// counts as one.
+/// The maximum number of named inputs that are recorded.
 const MAX_RECORDED: usize = 20_000;
 
 const MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// A fingerprint for each path.
+/// A fingerprint for each variable.
 type Fingerprints = BTreeMap<String, u64>;
 
 /// The inputs of one run.
 #[derive(Clone, Default, Deserialize, Serialize)]
 struct RecordedInputs {
-    shared: Fingerprints,
-    /// Each job's own inputs, by the digest of all its inputs.
-    own: BTreeMap<u64, Fingerprints>,
     /// The inherited variables, each with `$` before its name.
     #[serde(default)]
     variables: Fingerprints,
@@ -67,10 +60,6 @@ pub(super) struct InputChanges {
     path: Option<PathBuf>,
     previous: RecordedInputs,
     current: RecordedInputs,
-    /// How many more files may be recorded.
-    capacity: usize,
-    /// The shared inputs that have changed.
-    shared: Vec<String>,
 }
 
 fn differences(one: &Fingerprints, other: &Fingerprints) -> Vec<String> {
@@ -118,7 +107,6 @@ impl InputChanges {
     pub(super) fn of(plan: &BatchPlan) -> InputChanges {
         let Some((path, previous)) = plan.named_batches().next().and_then(load) else { return InputChanges::default() };
         let current = RecordedInputs {
-            shared: plan.shared.iter().flat_map(InputFiles::fingerprints).collect(),
             variables: plan.settings.inherited.as_ref().map(fingerprints_of).unwrap_or_default(),
             first_digest: match &plan.settings.inherited {
                 Some(inherited) => previous.first_digest.clone().or_else(|| Some(inherited.digest.clone())),
@@ -132,13 +120,7 @@ impl InputChanges {
                 .and_then(|_| std::env::current_dir().ok()?.to_str().map(str::to_owned)),
             ..RecordedInputs::default()
         };
-        InputChanges {
-            path: Some(path),
-            shared: differences(&current.shared, &previous.shared),
-            previous,
-            current,
-            capacity: MAX_RECORDED,
-        }
+        InputChanges { path: Some(path), previous, current }
     }
 
     /// Whether a job that ran without the terminal's variables stands for one with these. Such a job of an earlier
@@ -153,26 +135,12 @@ impl InputChanges {
         (before != now && Path::new(before).is_dir()).then(|| before.into())
     }
 
-    /// Records the next job's `own` inputs, and adds its changed files and variables to the comparison's report.
-    pub(super) fn add(&mut self, job: JobIdentity, own: Option<&InputFiles>, comparison: Option<&mut BatchComparison>) {
-        let own = Fingerprints::from_iter(own.into_iter().flat_map(InputFiles::fingerprints));
-        if let Some(comparison) = comparison.filter(|comparison| comparison.report.changed.len() <= MAX_NAMED)
-            && let Some(earlier) = comparison.earlier_version(job.input)
-        {
-            let mut changed = Vec::from_iter(earlier.changed.clone());
-            let replaced = JobIdentity::from_job(earlier).filter(|earlier| earlier.files != job.files);
-            if let Some(before) = replaced.and_then(|earlier| self.previous.own.get(&earlier.files)) {
-                changed.extend(self.shared.iter().cloned().chain(differences(&own, before)));
-            }
-            let both_inherit = !self.current.variables.is_empty() && !self.previous.variables.is_empty();
-            if both_inherit && JobIdentity::from_job(earlier).is_some_and(|earlier| earlier.command != job.command) {
-                changed.extend(differences(&self.current.variables, &self.previous.variables));
-            }
-            comparison.report.changed.extend(changed);
-        }
-        if self.capacity > 0 && own.len() + self.current.shared.len() > 0 {
-            self.capacity = self.capacity.saturating_sub(own.len().max(1));
-            self.current.own.insert(job.files, own);
+    /// Adds the changed variables to the comparison's report, if they may be why the next job replaces another.
+    pub(super) fn add_variables(&self, job: JobIdentity, comparison: &mut BatchComparison) {
+        let earlier = comparison.earlier_version(job.input).and_then(JobIdentity::from_job);
+        let both_inherit = !self.current.variables.is_empty() && !self.previous.variables.is_empty();
+        if both_inherit && earlier.is_some_and(|earlier| earlier.command != job.command) {
+            comparison.report.changed.extend(differences(&self.current.variables, &self.previous.variables));
         }
     }
 
@@ -212,7 +180,7 @@ impl InputChanges {
     /// Stores this run's record, and deletes expired ones.
     pub(super) fn store(&self) -> io::Result<()> {
         let is_empty =
-            self.current.own.is_empty() && self.current.variables.is_empty() && self.current.directory.is_none();
+            self.current.named.is_empty() && self.current.variables.is_empty() && self.current.directory.is_none();
         let (Some(path), false) = (&self.path, is_empty) else {
             return Ok(());
         };

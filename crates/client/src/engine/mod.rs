@@ -15,7 +15,8 @@
 //!   command          builds a job's command and needs from the run's options
 //!   run              the steps for every job;  naming: input paths;  written_twice: conflicting outputs
 //!   guards           refuses a name or key that stands for other work
-//!   changes          lists the changed files that make an update rerun jobs
+//!   earlier_jobs     finds the job that can stand for a new one
+//!   changes          remembers the variables and the directory of a batch's last run
 //!   changed_outputs  keeps a job if only its `--output` has changed
 //!   default_bash     matches a job in bash with the same one in `sh`
 //!   scripts          the paths at which a script expects its inputs
@@ -45,6 +46,7 @@ mod changes;
 pub mod checkpoints;
 pub mod command;
 mod default_bash;
+mod earlier_jobs;
 pub mod exchange;
 mod failing_workers;
 mod guards;
@@ -82,6 +84,7 @@ pub use stream::{JobSource, NextJob, SUBMIT_TIMEOUT, SubmitSummary};
 
 use crate::ask::AskError;
 use crate::batches::UpdateReport;
+use crate::batches::uses::MAX_NAMED;
 use crate::connection::ConnectionError;
 use crate::files::private::NoWorkerInLab;
 
@@ -94,8 +97,6 @@ pub enum EngineEvent<'a> {
     Answer(&'a str),
     /// The run's progress record cannot be written.
     RecordFailed(io::Error),
-    /// An update has no input files, so it cannot detect edits.
-    NoInputsToCompare,
     /// A job's command refers to these local files, which are neither inputs nor datasets.
     UnsentFiles(&'a [String]),
     /// The same, for a job that gets its project.
@@ -129,10 +130,6 @@ impl fmt::Display for EngineEvent<'_> {
             EngineEvent::RecordFailed(why) => {
                 write!(f, "note: cannot record progress, so after an interruption all jobs would be sent again: {why}")
             }
-            EngineEvent::NoInputsToCompare => f.write_str(
-                "warning: --update cannot see changes of files that are not sent; add --project or --input, or \
-                 add --again to run all jobs",
-            ),
             EngineEvent::UnsentFiles(paths) => write!(
                 f,
                 "note: these files are named in the command, but neither sent nor checked for changes unless \
@@ -167,8 +164,7 @@ impl fmt::Display for EngineEvent<'_> {
             }
             EngineEvent::Compared(batch, report) => write!(f, "{batch}: {report}"),
             EngineEvent::Changed(files) => {
-                let named =
-                    Vec::from_iter(files.iter().take(changes::MAX_NAMED).map(|file| mutirao_wire::quote(file, 200)));
+                let named = Vec::from_iter(files.iter().take(MAX_NAMED).map(|file| mutirao_wire::quote(file, 200)));
                 write!(f, "changed: {}{}", named.join(", "), if files.len() > named.len() { " and more" } else { "" })
             }
             EngineEvent::MasterUnavailable(why) => write!(f, "waiting: {why}; the accepted jobs are kept"),

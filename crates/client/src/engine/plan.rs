@@ -13,7 +13,7 @@ use mutirao_wire::{BatchName, Body, ErrorCode, JobOptions, JobRef, JobStatus};
 use super::record::SubmissionRecord;
 use super::terminal::{InheritMode, InheritedEnv, TerminalSurvey};
 use super::{EngineEvent, Error, EventHandler};
-use crate::batches::KeepPolicy;
+use crate::batches::{BatchUses, KeepPolicy};
 use crate::connection::Connection;
 use crate::failover::ask_about;
 use crate::files::inputs::InputFiles;
@@ -59,13 +59,8 @@ pub struct PlanSettings {
     /// Whether each job runs in a private directory. If so, and if the user named the batch, an interrupted run stays
     /// resumable for `LONG_RESUME_WINDOW` instead of 20 hours.
     pub is_private: bool,
-    /// Whether the run is an update that has no input files to compare, and so cannot detect edits.
-    pub misses_edits: bool,
     /// Which lines of the jobs run in bash only because that is the default.
     pub default_bash: super::DefaultBash,
-    /// Whether the jobs' directory is the user's only because that is the default of `submit`. Up to release 0.7.0 such
-    /// jobs named none, and an update keeps those.
-    pub has_default_dir: bool,
     /// Whether this process has [piped input](super::piped_input) that it neither reads nor sends.
     pub withholds_input: bool,
     /// Detects local files that the jobs refer to but do not receive.
@@ -94,6 +89,9 @@ pub struct BatchPlan {
     /// Whether the interrupted run had already submitted every job, so that resuming it does not need a reachable
     /// master.
     pub(super) is_submitted: bool,
+    pub(super) is_dry_run: bool,
+    /// What the batch's jobs have used. Whoever collects their results reports them there.
+    pub uses: BatchUses,
 }
 
 impl BatchPlan {
@@ -116,6 +114,8 @@ impl BatchPlan {
             content: String::new(),
             record: SubmissionRecord::in_memory(),
             is_submitted: false,
+            is_dry_run: false,
+            uses: BatchUses::default(),
         }
     }
 

@@ -12,17 +12,17 @@ use mutirao_wire::batch_control::{ControlChange, Throttle};
 use mutirao_wire::command::{CommandSpec, has_space_for_files, may_have_conda, may_have_datasets, with_terminal};
 use mutirao_wire::terminal::TerminalSnapshot;
 use mutirao_wire::text::printable;
-use mutirao_wire::{Address, BatchName, JobId, JobOptions, Json, OPEN_PREFIX, ServiceName, Submit, is_shell};
+use mutirao_wire::{Address, BatchName, JobId, JobOptions, OPEN_PREFIX, ServiceName, Submit, is_shell};
 use uuid::Uuid;
 
 use super::after::{self, EditedOutputs};
 use super::changes::InputChanges;
 use super::terminal::{Selection, first_program};
 use super::variables::RunVariables;
-use super::{BatchMode, BatchPlan, DefaultBash, EngineEvent, Error, PlanSettings};
+use super::{BatchMode, BatchPlan, EngineEvent, Error, PlanSettings};
 use crate::Client;
 use crate::ask::AskError;
-use crate::batches::{BatchSummary, BatchUpdate, JobIdentity, OpenBatches, UpdateReport, discard_displaced};
+use crate::batches::{BatchSummary, BatchUpdate, OpenBatches, UpdateReport, discard_displaced};
 use crate::connection::Connection;
 use crate::files::amend::CheckpointInheritance;
 use crate::files::compiled::{WorkerPlatforms, restrict};
@@ -138,7 +138,7 @@ pub struct BatchRun {
     /// The digests of the inputs and commands that the batch already has, until the user has agreed to repeat them.
     pub(super) earlier_inputs: HashSet<u64>,
     edited_outputs: EditedOutputs,
-    output_matcher: super::changed_outputs::OutputChangeMatcher,
+    pub(super) output_matcher: super::changed_outputs::OutputChangeMatcher,
     /// The batches that the user named, which other commands may refer to as soon as this one exits.
     named_batches: Vec<BatchName>,
 }
@@ -169,6 +169,7 @@ impl BatchPlan {
         drafts: impl IntoIterator<Item = Result<JobDraft, E>>,
     ) -> Result<UpdateReport, E> {
         self.settings.wait = None;
+        self.is_dry_run = true;
         let mut run = BatchRun::find_batch(self.to.duplicate_interactive(), self)?;
         run.fetch_earlier_jobs()?;
         for draft in drafts {
@@ -208,9 +209,7 @@ impl BatchRun {
     /// Looks up the batch and creates the run. An update switches to the master that already has the batch, unless the
     /// new jobs must go to the master that has their dependencies.
     pub(super) fn find_batch(mut master: Connection, plan: BatchPlan) -> Result<BatchRun, Error> {
-        if plan.settings.misses_edits {
-            (plan.show)(EngineEvent::NoInputsToCompare);
-        }
+        plan.uses.begin(plan.named_batches().next(), plan.is_update(), plan.is_dry_run);
         if let Some(dependencies) = &plan.options.after
             && !plan.is_resumed()
         {
@@ -460,6 +459,10 @@ impl BatchRun {
         spec: &CommandSpec,
         selection: Option<&Selection>,
     ) -> Result<Option<JobId>, Error> {
+        if let Some(update) = &self.update {
+            let is_command = is_shell(&draft.submit.service, &draft.submit.method);
+            self.plan.uses.examine(&update.summary, &update.query.name, update.comparison.existing(), is_command)?;
+        }
         if let Some(job) = draft.done_by.take() {
             self.update.iter_mut().for_each(|update| update.comparison.keep(&job, draft.options.position()));
             return Ok(Some(job));
@@ -471,68 +474,7 @@ impl BatchRun {
             let event = if spec.project.is_some() { EngineEvent::LeftOutOfProject } else { EngineEvent::UnsentFiles };
             (self.plan.show)(event(&unsent));
         }
-        let JobDraft { submit, options, input, content, files, .. } = draft;
-        if !self.stores_identities {
-            return Ok(None);
-        }
-        if let Some(update) = &mut self.update {
-            update.comparison.rescheduling.wanted = Some((submit.clone(), options.clone()));
-        }
-        let content = format!("{}{content}", self.plan.content);
-        // The digest of `--inherit-env` is among the parameters.
-        let variables = if self.plan.inherits_all() { None } else { selection.map(|it| it.digest.as_str()) };
-        let identify = |submit: &_, spec: &_| {
-            JobIdentity::for_command(spec, submit, options, input.as_deref(), &content).with_variables(variables)
-        };
-        let own = identify(submit, spec);
-        let mut as_stored = None;
-        if let Some(update) = &self.update
-            && !update.comparison.has_work(own)
-        {
-            let may_lack_variables = !is_update
-                || self
-                    .plan
-                    .settings
-                    .inherited
-                    .as_ref()
-                    .is_some_and(|it| self.changes.keeps_jobs_without_variables(it));
-            let is_stored = |identity: &JobIdentity| {
-                update.comparison.has_work(*identity)
-                    || options.checkpoint.is_some() && update.comparison.has_unfinished_work(*identity)
-            };
-            let find = |params: &Json| {
-                let without_dir = self.plan.settings.has_default_dir.then(|| without_default_dir(params));
-                [params.clone()].into_iter().chain(without_dir).find_map(|params| {
-                    let earlier = Submit { params, ..submit.clone() };
-                    let earlier_spec = CommandSpec::parse(&earlier.params);
-                    let plain = JobIdentity::for_command(&earlier_spec, &earlier, options, input.as_deref(), &content);
-                    let versions = [plain.with_variables(variables)];
-                    versions.into_iter().chain(may_lack_variables.then_some(plain)).find(is_stored)
-                })
-            };
-            let bash = self.plan.settings.default_bash;
-            as_stored = find(&submit.params);
-            if as_stored.is_none()
-                && bash != DefaultBash::default()
-                && let Some(identity) = find(&bash.params_in_sh(&submit.params))
-            {
-                let is_private = spec.dir.is_none() && (shared.is_some() || files.is_some() || options.after.is_some());
-                if bash.changes_nothing(spec) {
-                    as_stored = Some(identity);
-                } else if bash.command && !is_private {
-                    return Err(Error::RanInSh);
-                }
-            }
-        }
-        let mut versions = self.update.iter().flat_map(|update| update.comparison.with_other_command(own));
-        let as_earlier = |job| self.output_matcher.identity(&mut self.master, job, (submit, spec), &identify);
-        let identity = as_stored.or_else(|| versions.find_map(as_earlier)).unwrap_or(own);
-        options.identity = own.to_name();
-        if is_update {
-            self.changes.add_named(identity, &submit.params, shared, files.as_ref());
-        }
-        self.changes.add(identity, files.as_ref(), self.update.as_mut().map(|update| &mut update.comparison));
-        Ok(self.update.as_mut().and_then(|update| update.comparison.match_job(identity, options.position())))
+        if self.stores_identities { self.find_earlier_job(draft, spec, selection) } else { Ok(None) }
     }
 
     fn report_changes(&self) {
@@ -570,11 +512,4 @@ impl BatchRun {
         }
         Ok(report)
     }
-}
-
-/// The parameters with which releases up to 0.7.0 stored a job of `submit` that names the current directory today.
-fn without_default_dir(params: &Json) -> Json {
-    let mut spec = CommandSpec::parse(params);
-    spec.dir = spec.conda.is_some().then(|| ".".to_owned());
-    spec.to_params()
 }

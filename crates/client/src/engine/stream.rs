@@ -81,8 +81,8 @@ pub trait JobSource {
 pub struct SubmitSummary<T> {
     /// The error that ended the run early, if any. Jobs that a master refused do not count as errors.
     pub outcome: Result<(), Error>,
-    /// Whether the outputs of the dependencies changed while the jobs ran, so that not all results are based on the
-    /// same version. The user has been told.
+    /// Whether the outputs of the dependencies, or files that kept jobs use, changed while the jobs ran, so that not all
+    /// results are based on the same version. The user has been told.
     pub is_mixed: bool,
     /// How long submission took.
     pub elapsed: Duration,
@@ -120,8 +120,9 @@ impl BatchRun {
             source.await_results(&mut submitter.record);
             let collected = collecting.join().expect("collecting does not panic");
             let has_dependencies = self.plan.options.after.is_some() || self.plan.batches.len() > 1;
-            let is_mixed =
-                self.plan.settings.wait.is_some() && has_dependencies && self.report_if_mixed(&submitter.record.run);
+            let waits = self.plan.settings.wait.is_some();
+            let is_mixed = waits && has_dependencies && self.report_if_mixed(&submitter.record.run);
+            let is_mixed = waits && self.report_if_stale() || is_mixed;
             Ok((SubmitSummary { outcome: sent.and(closed), elapsed, is_mixed, submitter }, collected))
         })
     }
@@ -147,6 +148,12 @@ impl BatchRun {
             line.iter().for_each(|line| (self.plan.show)(EngineEvent::Explanation(line)));
         }
         is_mixed
+    }
+
+    /// Tells the user if kept jobs have turned out to be outdated when they ended, and returns whether they have.
+    fn report_if_stale(&self) -> bool {
+        let stale = self.plan.options.batch.as_ref().and_then(|it| self.plan.uses.check_running_jobs(&self.master, it));
+        stale.inspect(|why| (self.plan.show)(EngineEvent::Explanation(&format!("error: {why}")))).is_some()
     }
 
     fn submitter<T>(&mut self) -> JobSubmitter<T> {

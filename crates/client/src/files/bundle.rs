@@ -102,7 +102,7 @@ pub fn packages_of(master: &Connection, job: &JobId) -> io::Result<Vec<String>> 
 }
 
 /// `NAME=VERSION=BUILD`, if this input of a job is an archive or a wheel in its bundle.
-pub(super) fn package_at(path: &str) -> Option<String> {
+pub(crate) fn package_at(path: &str) -> Option<String> {
     let (dir, file) = path.strip_prefix(BUNDLE)?.strip_prefix('/')?.rsplit_once('/')?;
     if dir != PACKAGES && dir != WHEELS {
         return None;

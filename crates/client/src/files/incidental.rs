@@ -84,6 +84,11 @@ impl InputFiles {
         tree
     }
 
+    /// The batch's own unchanged outputs, whether they are sent or not.
+    pub(crate) fn batch_outputs(&self) -> impl Iterator<Item = &TreePath> {
+        self.stand_ins.keys().chain(&self.left_out_outputs)
+    }
+
     /// Removes the batch's own unchanged outputs from the inputs, unless all jobs of an update name them, and records
     /// the real inputs in `saved`. Returns the removed entries and any tool caches.
     pub(crate) fn exclude_saved_outputs(&mut self, saved: &SavedOutputs) -> IncidentalFiles {
@@ -138,6 +143,7 @@ impl InputFiles {
             }
         }
         self.stand_ins = stand_ins;
+        self.left_out_outputs = incidental.outputs.keys().cloned().collect();
         let contents: HashSet<_> = self.scan.tree.files().map(|(_, file)| file.content).collect();
         self.scan.local.files.retain(|content, _| contents.contains(content));
         incidental

@@ -1,7 +1,7 @@
 //! Finds the input files and directories of jobs, and assigns each the path under which a job sees it. Anything that
 //! cannot be sent causes an error before the upload starts.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use mutirao_wire::text::TextDecoder;
 use super::compiled::CompiledInput;
 use super::incidental::StandIn;
 use super::places::{name_outside, place_of};
-use super::{bundle, format_paths, is_dash, note};
+use super::{format_paths, is_dash, note};
 use crate::user_files::{canonical, links};
 
 /// Where a job finds an input with a nested relative path, such as `data/a.csv`.
@@ -42,6 +42,10 @@ pub struct InputFiles {
     pub(super) named: HashMap<TreePath, PathBuf>,
     /// What is compared in place of the entries that are outputs of the same batch.
     pub(super) stand_ins: BTreeMap<TreePath, StandIn>,
+    /// The outputs of the same batch that were removed from these inputs.
+    pub(super) left_out_outputs: Vec<TreePath>,
+    /// The entries that were [read again](InputFiles::read_again), because earlier jobs of the run have written them.
+    pub(crate) forwarded: BTreeSet<TreePath>,
     /// The directory at which the relative paths that the user named start. Empty for the current one.
     pub(super) base: PathBuf,
     /// The digest that these inputs had before `--output .` merged the jobs' own changes into them.
@@ -200,6 +204,7 @@ impl InputFiles {
     /// Makes one entry what it now is in the current directory. The entries of a directory stay as they are.
     pub(super) fn read_again(&mut self, name: &TreePath) -> io::Result<()> {
         (self.root, self.compiled, self.private) = Default::default();
+        self.forwarded.insert(name.clone());
         // A file outside the named paths is checked for privacy like one in a named directory.
         self.named.entry(TreePath::default()).or_insert_with(|| ".".into());
         let path = &name.to_path()?;
@@ -236,6 +241,11 @@ impl InputFiles {
         let TreeNode::File(file) = self.scan.tree.get(name)? else { return None };
         let (input, within) = self.source_of(name).filter(|(input, _)| !is_dash(input))?;
         Some((std::path::absolute(input).ok()?.components().chain(within.components()).collect(), *file))
+    }
+
+    /// The datasets among the inputs.
+    pub(crate) fn datasets(&self) -> &[TreePath] {
+        &self.scan.added_separately
     }
 
     /// Whether this entry belongs to a dataset.
@@ -287,19 +297,6 @@ impl InputFiles {
             let paths = format_paths(&self.scan.skipped_credentials);
             SHOWN.call_once(|| note(&format!("mutirao's own credentials are never sent, so jobs do not get {paths}")));
         }
-    }
-
-    /// The path and a fingerprint of each file that `--update` checks for changes.
-    pub(crate) fn fingerprints(&self) -> impl Iterator<Item = (String, u64)> {
-        let mut compared = self.compared();
-        compared.remove(&bundle::installer().parent().child(bundle::ORDER_FILE.as_ref()));
-        self.scan.tree.files().filter_map(move |(name, _)| {
-            let Some(TreeNode::File(file)) = compared.get(name) else { return None };
-            let start = file.content.hash.first_chunk().copied().unwrap_or_default();
-            let path = name.to_string();
-            let fingerprint = u64::from_le_bytes(start) ^ u64::from(file.is_executable());
-            Some((bundle::package_at(&path).unwrap_or(path), fingerprint))
-        })
     }
 
     /// Whether this file or directory is sent, under its path or under another one.

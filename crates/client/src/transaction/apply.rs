@@ -61,7 +61,7 @@ impl Transaction {
             None => self.merges.first(),
         };
         let save = || {
-            EditTracker::record(self.edits.iter().map(Arc::as_ref), (job.id, job.line), saved, || {
+            EditTracker::record(self.edits.iter().map(Arc::as_ref), job, saved, || {
                 // The named outputs of a failed job must not replace good files.
                 let edited = merge.map_or(Ok(job.is_ok.then(Vec::new)), |merge| merge.apply(job, saved))?;
                 edited.map(|edited| save_named().map(|()| edited)).transpose()

@@ -74,6 +74,7 @@ impl<Stage> Transaction<Stage> {
             targets,
             own_inputs: own,
             has_dependencies: job.has_dependencies,
+            has_setup: self.run.has_setup,
         })
     }
 }

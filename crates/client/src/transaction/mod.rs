@@ -69,6 +69,8 @@ pub struct RunFiles {
     pub merges: bool,
     /// Whether repeating the command must not apply an edit twice.
     pub tracks_edits: bool,
+    /// Whether the jobs have a setup, whose uses nothing observes.
+    pub has_setup: bool,
     /// The valid [patterns](mutirao_files::scan::PathPatterns) of the outputs that are not merged.
     pub discards: Vec<String>,
     pub is_update: bool,

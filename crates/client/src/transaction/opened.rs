@@ -142,6 +142,7 @@ impl Transaction<Opened> {
         is_shared: bool,
     ) -> io::Result<Transaction> {
         let Transaction { run, saved, merges, edits, incidental, expects_files, pending, .. } = self;
+        edits.iter().for_each(|edits| plan.uses.set_own_edits(edits.own_edits()));
         if !run.is_dry_run {
             let id = &plan.record.run;
             let batch = plan.options.batch.as_ref();

@@ -37,6 +37,12 @@ PORT = 27984
 PATIENCE_SECONDS = 120
 FILE_TIME = 1_700_000_000
 
+# The cases whose commands ran in a shared directory. Nothing has observed them, so an update runs them again.
+IN_SHARED_DIRECTORY = """python-client-each submit-words submit-detached submit-shell-line submit-shell-words submit-params
+    submit-params-changed submit-env submit-limits submit-no-time-limit submit-dataset-in-place submit-conda each-lists
+    each-lines each-null each-csv each-workdir each-workdir-of-worker each-setup each-conda file-lines file-array file-conda
+    library"""
+
 # The fields of a job that are compared, in addition to PARAMS.
 FIELDS = (
     "SERVICE METHOD IDENTITY ROW PRIORITY QUEUE TIMEOUT_MS RETRY_ON_EXIT COPIES LOCAL SLOTS MEMORY NEEDS TREE AFTER "
@@ -428,6 +434,10 @@ def check(cases: list[Case]) -> int:
     stored = [case for case in cases if case.stored]
     with cluster("stored", "licence=2,later", stored):
         for case, lines in zip(stored, observe_all(stored), strict=True):
+            if case.name in IN_SHARED_DIRECTORY.split():
+                printed = [[line for line in it if not line.startswith(("PARAMS", " "))] for it in (case.expected, lines)]
+                faults += not holds(f"{case.name} prints the same from new jobs", *printed)
+                continue
             # A job that was replaced has another id, and one that has run again has another attempt.
             expected = [*case.expected, str(attempts[case.name])]
             kept = {job: nth for job, nth in attempts_of(case).items() if job in attempts[case.name]}

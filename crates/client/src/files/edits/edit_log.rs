@@ -10,8 +10,10 @@ use std::io;
 use std::path::PathBuf;
 
 use mutirao_os::{CommitMode, replace_private};
+use mutirao_wire::changed_paths::Fingerprints;
 use serde::{Deserialize, Serialize};
 
+use crate::batches::uses::outside::JobUses;
 use crate::engine::record::LONG_RESUME_WINDOW;
 use crate::files::saved::SavedOutputs;
 use crate::files::{journal, note};
@@ -59,6 +61,12 @@ pub(super) struct EditJob {
     pub own_inputs: InputSnapshot,
     /// The digests of the paths that the job's command line names and may read.
     pub named: Vec<u64>,
+    /// The inputs that only this job has, by their paths. `None` if its uses are not to be compared.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_files: Option<Fingerprints>,
+    /// What the job has used, apart from the files that it has written in its directory. `None` if that is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uses: Option<JobUses>,
     pub stage: SaveStage,
     /// What had changed when a later run kept the job, as in a message.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -79,6 +87,15 @@ pub(super) struct EditRun {
     pub has_ended: bool,
     /// The inputs shared by all jobs.
     pub inputs: InputSnapshot,
+    /// The same files, by their paths.
+    #[serde(default)]
+    pub files: Fingerprints,
+    /// The keys of the variables among `inputs`.
+    #[serde(default)]
+    pub variables: HashSet<u64>,
+    /// When the run began, in Unix nanoseconds.
+    #[serde(default)]
+    pub began: i64,
 }
 
 #[derive(Deserialize, Serialize)]

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use mutirao_files::{Object, TreePath};
 use mutirao_wire::batch::digest;
 
-use super::edit_log::{EditJob, EditLog, FileEdit, InputSnapshot};
+use super::edit_log::{EditJob, EditLog, EditRun, FileEdit, InputSnapshot};
 use super::rule::{FilesState, JobEffect};
 use crate::engine::terminal::InheritedEnv;
 use crate::files::inputs::InputFiles;
@@ -157,6 +157,18 @@ impl EditHistory {
         let named = new.named.iter().filter(|path| shared.modified.contains(path) || shared.added.contains(path));
         let name = |path| self.names.get(&path).map_or("a deleted file".to_owned(), |name| format!("{name:?}"));
         named.chain(&*unnamed).copied().chain(own.paths()).take(MAX_CHANGES).map(name).collect()
+    }
+
+    /// The variables that have changed since this run, as in a message.
+    pub(super) fn changed_variables(&self, run: &EditRun) -> BTreeSet<String> {
+        let changed = self.changes.get(&run.id).into_iter().flat_map(SnapshotDiff::paths);
+        let name = |key| self.names.get(&key).map_or("a variable".to_owned(), |name| format!("{name:?}"));
+        changed.filter(|key| self.variables.contains(key) || run.variables.contains(key)).map(name).collect()
+    }
+
+    /// Whether this input is an unedited output of the command.
+    pub(super) fn is_output(&self, name: &TreePath) -> bool {
+        self.outputs.contains(&digest_of(name))
     }
 
     /// Whether the inputs differ from those of the `earlier` job of a complete update, apart from the files that any

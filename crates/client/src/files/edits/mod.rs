@@ -7,6 +7,7 @@
 //! ```text
 //!   edit_log  stores what each job was sent and has changed;  history: compares that with the files as they are
 //!   rule      decides whether a finished job is kept, run or refused;  report: tells the user
+//!   uses      does the comparison for a job that was observed
 //! ```
 //!
 //! These records are separate from job identities, because an identity must change with its inputs, and such a job
@@ -18,15 +19,17 @@ mod edit_log;
 mod history;
 mod report;
 mod rule;
+mod uses;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::time::SystemTime;
 
 use mutirao_files::TreePath;
 use mutirao_files::scan::PathPatterns;
-use mutirao_os::wall_clock;
+use mutirao_os::{nanoseconds_of, wall_clock};
 use mutirao_wire::batch::digest;
 use mutirao_wire::{BatchName, JobId};
 
@@ -35,10 +38,15 @@ use self::history::{EditHistory, digest_of};
 pub use self::report::RepeatRefusal;
 use self::report::{RefusalCause, RepeatOutcome};
 use self::rule::{FilesState, FinishedJob, JobEffect, Repetition, Verdict, decide};
+use self::uses::EditUses;
 use super::incidental::NamedPaths;
 use super::inputs::InputFiles;
+use super::merge::JobToMerge;
 use super::saved::SavedOutputs;
 use super::{SaveReport, format_names, format_paths, note};
+use crate::batches::uses::OwnEdits;
+use crate::batches::uses::inside::SentFiles;
+use crate::batches::uses::outside::JobUses;
 use crate::engine::record::RESUME_WINDOW;
 use crate::engine::terminal::InheritedEnv;
 use crate::json_lines::StoredPath;
@@ -50,6 +58,7 @@ use crate::user_files::{FileChange, FileVersion, UserFiles, canonical, canonical
 struct EditTrackerState {
     log: EditLog,
     history: EditHistory,
+    uses: EditUses,
     /// The record of the current submission. Its id is empty until the run starts, and nothing is logged before then.
     run: EditRun,
     is_run_stored: bool,
@@ -97,10 +106,12 @@ pub(crate) struct EditCandidate<'a> {
     pub own_inputs: Option<&'a InputFiles>,
     /// Whether the job also depends on something other than its inputs, such as another job.
     pub has_dependencies: bool,
+    /// Whether it has a setup, which may read any of its inputs unobserved.
+    pub has_setup: bool,
 }
 
 /// A job of a repeated command, as [`EditTracker::foresee`] has seen it.
-pub(crate) struct ForeseenJob(EditJob, bool);
+pub(crate) struct ForeseenJob(EditJob, SentFiles, bool);
 
 impl EditTracker {
     /// Loads the edits made by earlier runs of a command. `command` is a digest of what the jobs run, and `updated` is
@@ -128,8 +139,9 @@ impl EditTracker {
         EditTracker(Mutex::new(EditTrackerState {
             spellings: spellings.collect(),
             history: EditHistory::of(&log),
+            uses: EditUses::of(&log),
             log,
-            run: EditRun { updated, ..EditRun::default() },
+            run: EditRun { updated, began: nanoseconds_of(SystemTime::now()), ..EditRun::default() },
             is_dry_run: saved.is_none(),
             ..EditTrackerState::default()
         }))
@@ -165,6 +177,11 @@ impl EditTracker {
         locked(&self.0).log.jobs.len()
     }
 
+    /// The versions of files between which the jobs of earlier runs have edited them.
+    pub(crate) fn own_edits(&self) -> OwnEdits {
+        locked(&self.0).uses.own_edits.clone()
+    }
+
     /// Records the inputs and variables shared by all jobs.
     pub(crate) fn set_shared_inputs(
         &self,
@@ -172,18 +189,21 @@ impl EditTracker {
         inherited: Option<&InheritedEnv>,
         saved: &SavedOutputs,
     ) {
-        let EditTrackerState { log, history, run, .. } = &mut *locked(&self.0);
+        let EditTrackerState { log, history, uses, run, .. } = &mut *locked(&self.0);
+        run.files = uses.set_shared(inputs);
         run.inputs = history.snapshot(inputs, saved);
-        run.inputs.extend(inherited.map(|inherited| history.variables(inherited)).unwrap_or_default());
+        let variables = inherited.map(|inherited| history.variables(inherited)).unwrap_or_default();
+        run.variables = variables.iter().map(|(key, _)| *key).collect();
+        run.inputs.extend(variables);
         history.set_shared(log, &run.inputs);
     }
 
     /// Describes the next job for [`EditTracker::prepare`].
     pub(crate) fn foresee(&self, candidate: &EditCandidate<'_>, saved: &SavedOutputs) -> ForeseenJob {
         let state = &mut *locked(&self.0);
-        let job = state.describe(candidate, saved);
+        let (job, own) = state.describe(candidate, saved);
         state.history.add_named(&job);
-        ForeseenJob(job, candidate.has_dependencies)
+        ForeseenJob(job, own, candidate.has_dependencies)
     }
 
     /// Decides about the finished jobs that these would replace, before anything is sent. Those that must run again on
@@ -198,9 +218,9 @@ impl EditTracker {
         let state = &mut *locked(&self.0);
         state.counts.clear();
         let mut judged = Vec::new();
-        for ForeseenJob(new, has_dependencies) in jobs {
+        for ForeseenJob(new, own, has_dependencies) in jobs {
             let Some(earlier) = state.log.jobs.get(&new.input).cloned() else { continue };
-            judged.extend(state.judge(&earlier, &new, has_dependencies).map(|judgement| (earlier, judgement)));
+            judged.extend(state.judge(&earlier, &new, &own, has_dependencies).map(|judgement| (earlier, judgement)));
         }
         // An update keeps the jobs that conflicted only if it finds the inputs that they were sent.
         let cwd = canonical(Path::new("."));
@@ -250,11 +270,11 @@ impl EditTracker {
         saved: &SavedOutputs,
     ) -> Result<Option<JobId>, RepeatRefusal> {
         let state = &mut *locked(&self.0);
-        let new = state.describe(candidate, saved);
+        let (new, own) = state.describe(candidate, saved);
         let earlier = state.log.jobs.get(&new.input).cloned();
         let foreseen = state.verdicts.remove(&new.input);
         let is_late = foreseen.is_none();
-        let judgement = foreseen.or_else(|| state.judge(earlier.as_ref()?, &new, candidate.has_dependencies));
+        let judgement = foreseen.or_else(|| state.judge(earlier.as_ref()?, &new, &own, candidate.has_dependencies));
         let Some((earlier, judgement)) = earlier.zip(judgement) else {
             state.unsent.insert(candidate.number, new);
             return Ok(None);
@@ -282,7 +302,13 @@ impl EditTracker {
         outcome.outdated += usize::from(verdict == Verdict::KeepOutdated);
         outcome.changes.extend(judgement.changes.iter().cloned());
         let id = JobId::new(&earlier.id);
-        state.store(EditJob { id: earlier.id, stage: earlier.stage, outdated_by: judgement.changes, ..new });
+        state.store(EditJob {
+            id: earlier.id,
+            stage: earlier.stage,
+            uses: earlier.uses,
+            outdated_by: judgement.changes,
+            ..new
+        });
         Ok(id)
     }
 
@@ -311,7 +337,7 @@ impl EditTracker {
     /// failed or was not merged, and otherwise the paths that the merge edited in place.
     pub(crate) fn record<'a>(
         all: impl IntoIterator<Item = &'a EditTracker>,
-        (id, line): (&JobId, &str),
+        &JobToMerge { id, line, outputs, .. }: &JobToMerge<'_>,
         saved: &SavedOutputs,
         save: impl FnOnce() -> io::Result<Option<Vec<PathBuf>>>,
     ) -> io::Result<Option<Vec<PathBuf>>> {
@@ -322,7 +348,13 @@ impl EditTracker {
         let stage = merged.as_ref().map_or(SaveStage::Awaited, |merged| {
             SaveStage::Saved(edits_of(&job, merged, line, saved), wall_clock().as_secs())
         });
-        locked(&edits.0).store(EditJob { stage, ..job });
+        let is_needed = job.own_files.is_some() && matches!(&stage, SaveStage::Saved(edits, _) if !edits.is_empty());
+        // Without a report, the job counts as having used all its inputs.
+        let report = if is_needed { outputs.observation().ok().flatten() } else { None };
+        let state = &mut *locked(&edits.0);
+        let since = state.log.runs.get(&job.run).map_or(0, |run| run.began);
+        let uses = report.map(|report| JobUses { since, report: uses::without_outputs(report) });
+        state.store(EditJob { stage, uses, ..job });
         Ok(merged)
     }
 
@@ -384,8 +416,8 @@ impl EditTrackerState {
         }
     }
 
-    /// The record for the next job, which has no id yet.
-    fn describe(&mut self, candidate: &EditCandidate<'_>, saved: &SavedOutputs) -> EditJob {
+    /// The record for the next job, which has no id yet, and the inputs that only it gets.
+    fn describe(&mut self, candidate: &EditCandidate<'_>, saved: &SavedOutputs) -> (EditJob, SentFiles) {
         let cwd = canonical(Path::new("."));
         let normalise = |path: &PathBuf| {
             let path = canonical_parent(path);
@@ -402,7 +434,8 @@ impl EditTrackerState {
         let input = (values, std::mem::replace(count, *count + 1));
         // A job may write through a symlink, or replace it.
         let links = candidate.targets.iter().filter(|path| path.is_symlink()).map(|path| canonical_parent(path));
-        EditJob {
+        let own = candidate.own_inputs.map(SentFiles::of).unwrap_or_default();
+        let job = EditJob {
             input,
             normalised: Some(normalised),
             id: String::new(),
@@ -410,15 +443,24 @@ impl EditTrackerState {
             targets: candidate.targets.iter().map(|path| canonical(path)).chain(links).map(StoredPath).collect(),
             own_inputs: candidate.own_inputs.map(|own| self.history.snapshot(own, saved)).unwrap_or_default(),
             named: NamedPaths::of(candidate.line, candidate.project).read().map(digest_of).collect(),
+            own_files: (!candidate.has_setup).then(|| own.entries.clone()),
+            uses: None,
             stage: SaveStage::Awaited,
             outdated_by: BTreeSet::new(),
             is_taken_back: false,
-        }
+        };
+        (job, own)
     }
 
     /// Applies the [rule](decide) to the `earlier` job, which `new` would replace. `None` if its files were not saved,
     /// or its run is complete and `new` does not update it.
-    fn judge(&mut self, earlier: &EditJob, new: &EditJob, has_dependencies: bool) -> Option<Judgement> {
+    fn judge(
+        &mut self,
+        earlier: &EditJob,
+        new: &EditJob,
+        own: &SentFiles,
+        has_dependencies: bool,
+    ) -> Option<Judgement> {
         let is_recent = wall_clock().as_secs() < earlier.saved_at()? + RESUME_WINDOW.as_secs();
         let run = self.log.runs.get(&earlier.run);
         let repetition = match (self.history.unfinished_runs.contains(&earlier.run), &self.run.updated) {
@@ -428,11 +470,15 @@ impl EditTrackerState {
             (false, _) => return None,
         };
         let files = self.history.files_of(earlier, new);
+        let inside = self.uses.changed_inside(earlier, run, own, &self.history);
+        let outside = self.uses.changed_outside(earlier);
         let mut changes = BTreeSet::new();
         let is_changed = if repetition == Repetition::NextUpdate {
-            has_dependencies || self.history.has_changed_since_update(earlier, new)
+            let has_changed = || self.history.has_changed_since_update(earlier, new);
+            has_dependencies || outside.is_some() || inside.map_or_else(has_changed, |inside| !inside.is_empty())
         } else {
-            changes = &self.history.changed_inputs(earlier, new) | &earlier.outdated_by;
+            changes = &inside.unwrap_or_else(|| self.history.changed_inputs(earlier, new)) | &earlier.outdated_by;
+            changes.extend(outside);
             changes.extend(files.changed.first().map(|path| format_paths([path])));
             changes.extend(has_dependencies.then(|| "any of their dependencies".to_owned()));
             !changes.is_empty() || earlier.is_taken_back

@@ -1,0 +1,67 @@
+//! Tells which differences between a job's view of an outside path and the user's do not make the job run again.
+//!
+//! | The path is | It counts |
+//! |---|---|
+//! | temporary, a history, a font or a credential | never |
+//! | a cache | if the job has only read it, and the user's has changed since |
+//! | on a disk that the user does not have | if the job has read or listed it, apart from the worker's settings |
+//! | anything else, or in the user's directory | always |
+
+use std::path::Path;
+
+use mutirao_conventions::outside_paths::{PathKind, is_temporary_directory, kind_of, temporary_entry};
+use mutirao_files::project::is_cache;
+use mutirao_os::fingerprints::directory_id;
+use mutirao_os::{FileStamp, nanoseconds_of};
+use mutirao_wire::observation::{PathUse, Surroundings, Version, escape_path, unescape_path};
+
+use super::outside::{JobUses, change_time};
+use crate::outside::UserDisk;
+
+/// Whether it does not matter that the user has the version `now` of a path that the job has `used`.
+pub(super) fn is_incidental(path: &Path, used: &PathUse, now: &Version, job: &JobUses, disk: &UserDisk) -> bool {
+    if is_cache(path) || used.before == Version::Special {
+        return true;
+    }
+    let kind = match kind_of(path, disk.home.as_deref()) {
+        // These files hold variables of any kind.
+        PathKind::Credential if [".env", ".envrc", ".Renviron"].iter().any(|it| path.ends_with(it)) => PathKind::Other,
+        kind => kind,
+    };
+    let works_in_home = disk.home.as_ref().is_some_and(|home| home.starts_with(&disk.root));
+    if path.starts_with(&disk.root) && (kind == PathKind::Other || !works_in_home) {
+        return false;
+    }
+    let Surroundings { home, sent, returned, .. } = &job.report.surroundings;
+    let is_below = |tops: &[String]| tops.iter().any(|top| path.starts_with(unescape_path(top)));
+    let is_file = matches!(used.before, Version::Stamp(..) | Version::Content(..));
+    // Packages that are installed on the worker count no more than its programs do.
+    let has_data = is_file && used.read || used.names.is_some() && !path.ends_with("site-packages");
+    let is_scratch = temporary_entry(path).is_some_and(|entry| !entry.is_dir())
+        && (used.is_output() || now.is_missing() && !has_data);
+    let is_workers_own = || kind_of(path, home.as_deref().map(unescape_path).as_deref()) != PathKind::Other;
+    match kind {
+        // The master has these outputs, and they are saved again.
+        _ if used.is_output() && !has_data && is_below(returned) => true,
+        _ if is_below(sent) => false,
+        PathKind::Temporary | PathKind::History | PathKind::Font | PathKind::Credential => true,
+        PathKind::Cache => !has_data || used.is_output() || change_time(now) <= Some(job.since),
+        _ if is_scratch || is_temporary_directory(path) => true,
+        _ => (!has_data || is_workers_own()) && is_on_other_disk(path, now, job),
+    }
+}
+
+/// Whether it is certain that the job has not worked on the user's disk at this path.
+fn is_on_other_disk(path: &Path, now: &Version, job: &JobUses) -> bool {
+    let directories = &job.report.surroundings.directories;
+    let nearest = path.ancestors().find_map(|dir| Some((dir, *directories.get(&escape_path(dir))?)));
+    // Removing or replacing a path changes its directory, so it has been as it is now since before the job.
+    let is_as_before = |path: &Path| {
+        let above = path.ancestors().skip(1).find_map(|dir| FileStamp::at(dir).ok());
+        above.is_none_or(|above| nanoseconds_of(above.last_change()) < job.since)
+    };
+    match nearest.and_then(|(dir, theirs)| Some((dir, directory_id(dir)?.is_same(theirs)?))) {
+        Some((dir, is_same)) => !is_same && is_as_before(dir),
+        None => now.is_missing() && is_as_before(path),
+    }
+}
