@@ -47,13 +47,17 @@ pub(super) fn is_incidental(path: &Path, used: &PathUse, now: &Version, job: &Jo
         PathKind::Temporary | PathKind::History | PathKind::Font | PathKind::Credential => true,
         PathKind::Cache => !has_data || used.is_output() || change_time(now) <= Some(job.since),
         _ if is_scratch || is_temporary_directory(path) => true,
-        _ => (!has_data || is_workers_own()) && is_on_other_disk(path, now, job),
+        _ => (!has_data || is_workers_own()) && is_on_other_disk(path, used, now, job),
     }
 }
 
 /// Whether it is certain that the job has not worked on the user's disk at this path.
-fn is_on_other_disk(path: &Path, now: &Version, job: &JobUses) -> bool {
+fn is_on_other_disk(path: &Path, used: &PathUse, now: &Version, job: &JobUses) -> bool {
     let directories = &job.report.surroundings.directories;
+    // Only a path that stands for one in a private directory has an id although it was no directory.
+    if used.before != Version::Directory && directories.contains_key(&escape_path(path)) {
+        return true;
+    }
     let nearest = path.ancestors().find_map(|dir| Some((dir, *directories.get(&escape_path(dir))?)));
     // Removing or replacing a path changes its directory, so it has been as it is now since before the job.
     let is_as_before = |path: &Path| {
