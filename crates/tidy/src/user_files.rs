@@ -33,8 +33,9 @@ const CALLS: [&str; 18] = [
 ];
 
 /// The code that may change the program's own files: a path prefix, and a substring of the line.
-const OWN_FILES: [(&str, &str); 14] = [
+const OWN_FILES: [(&str, &str); 15] = [
     // These modules keep records in the state directory.
+    ("crates/client/src/batches/uses/record.rs", ""),
     ("crates/client/src/engine/changes.rs", ""),
     ("crates/client/src/engine/record.rs", ""),
     ("crates/client/src/files/edits/edit_log.rs", ""),

@@ -185,7 +185,8 @@ impl RandomStudy {
     /// Makes one change, and returns the shell line for it.
     fn change(&mut self) -> String {
         self.writes += 1;
-        let (path, other) = (self.path(), self.path());
+        let path = self.path();
+        let other = self.path();
         let (path, content) = match self.rng.below(8) {
             0 => return self.files.remove(&path).map_or(":".to_owned(), |_| format!("rm {path}")),
             1 if path != other

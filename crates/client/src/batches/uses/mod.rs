@@ -316,7 +316,8 @@ impl UsesState {
         let is_own = |path: &str, versions: [Option<u64>; 2]| {
             self.own_edits.get(path).is_some_and(|own| versions.iter().all(|version| own.contains(version)))
         };
-        let (shared, own) = (&self.shared.as_ref()?.1, &self.own.1);
+        let shared = &self.shared.as_ref()?.1;
+        let own = &self.own.1;
         self.shared_changes.entry(old.layers[0]).or_insert_with(|| shared.changes_since(old_shared, is_own));
         let layers = [(&self.shared_changes[&old.layers[0]], shared), (&own.changes_since(old_own, is_own), own)];
         let changed = changed_inputs(self.report_of(earlier), &layers, &new.unobserved);

@@ -70,7 +70,8 @@ impl EditUses {
         own: &SentFiles,
         history: &EditHistory,
     ) -> Option<BTreeSet<String>> {
-        let (run, report) = (run?, &earlier.uses.as_ref()?.report);
+        let run = run?;
+        let report = &earlier.uses.as_ref()?.report;
         if report.is_incomplete {
             return None;
         }
