@@ -22,7 +22,6 @@ use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open}
 
 use super::home_lookups::HomeLookups;
 use super::interruptions::InterruptionTracker;
-use super::missing::MissingPaths;
 use super::usage::proc_field;
 use super::violation_log::ViolationLog;
 use super::{locked, namespaces, paths};
@@ -42,7 +41,6 @@ pub(super) struct BrokerState {
     /// Set if the command is observed.
     pub(super) recorder: Option<Arc<Mutex<crate::observer::system::recorder::Recorder>>>,
     pub(super) violations: Mutex<ViolationLog>,
-    pub(super) missing: Mutex<MissingPaths>,
     pub(super) home_lookups: Mutex<HomeLookups>,
     /// The bytes of disk space that the command has reserved with `fallocate` since its usage was last checked.
     pub(super) reserved: Mutex<u64>,

@@ -10,7 +10,7 @@ use rustix::fs::{self, Mode, OFlags};
 use rustix::io::{Errno, Result};
 
 use super::caller::SyscallCaller;
-use super::{denials, dir_changes, locked, missing, namespaces, packaged, paths, system_info};
+use super::{denials, dir_changes, home_lookups, locked, namespaces, packaged, paths, system_info};
 use crate::sandbox::{PROGRAM_DIRS, SandboxViolation};
 
 /// Handles an `open` of the path at `address`. Returns the file to give to the command, or `None` to let the kernel
@@ -25,9 +25,6 @@ pub(super) fn open(caller: &SyscallCaller<'_>, dir_fd: u64, address: u64, flags:
     let path = caller.read_path(address).unwrap_or_default();
     if path.as_os_str().is_empty() {
         return Ok(None);
-    }
-    if path == Path::new(missing::LIST) {
-        return Ok(missing::take(caller));
     }
     if path.ends_with("os-release") {
         locked(&caller.state.violations).os_release_reader = caller.call.pid;
@@ -85,7 +82,7 @@ pub(super) fn open(caller: &SyscallCaller<'_>, dir_fd: u64, address: u64, flags:
                 deny(&path);
                 return Err(Errno::ACCESS);
             }
-            None => missing::record(caller, dir_fd, &path),
+            None => home_lookups::record(caller, dir_fd, &path),
         },
         Err(_) => {}
     }
@@ -105,7 +102,7 @@ fn substitute(caller: &SyscallCaller<'_>, path: &Path, copy: OwnedFd) -> OwnedFd
 /// Handles a lookup such as `stat`, and records it if the path is missing or hidden by a private directory.
 pub(super) fn on_lookup(caller: &SyscallCaller<'_>, address: u64) {
     let Ok(path) = caller.read_path(address) else { return };
-    missing::record(caller, libc::AT_FDCWD as u64, &path);
+    home_lookups::record(caller, libc::AT_FDCWD as u64, &path);
     if let Some(path) = hidden_host_path(caller, libc::AT_FDCWD as u64, &path) {
         denials::record_missed(caller, &path);
     }

@@ -25,7 +25,6 @@ mod harmless;
 mod home_lookups;
 mod interruptions;
 mod launcher;
-mod missing;
 mod moves;
 pub(crate) mod namespaces;
 mod packaged;
