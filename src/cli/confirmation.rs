@@ -27,7 +27,12 @@ pub(super) fn is_possible() -> bool {
 
 /// Asks a question, and returns whether the answer is yes.
 pub(super) fn ask(question: &str) -> bool {
-    eprint!("{} [y/N] ", one_line(question));
+    ["y", "yes"].contains(&read_answer(&format!("{question} [y/N]")).as_str())
+}
+
+/// Shows a prompt, and returns the answer in lower case. It is empty if none can be read.
+pub(super) fn read_answer(prompt: &str) -> String {
+    eprint!("{} ", one_line(prompt));
     let mut answer = String::new();
     let read = if io::stdin().is_terminal() {
         io::stdin().read_line(&mut answer)
@@ -37,7 +42,7 @@ pub(super) fn ask(question: &str) -> bool {
     if !answer.ends_with('\n') {
         eprint!("\n");
     }
-    read.is_ok() && ["y", "yes"].iter().any(|yes| answer.trim().eq_ignore_ascii_case(yes))
+    read.map(|_| answer.trim().to_lowercase()).unwrap_or_default()
 }
 
 fn require(question: &str) -> CliResult<()> {

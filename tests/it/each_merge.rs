@@ -136,11 +136,14 @@ fn environments_are_skipped_and_what_is_written_to_the_parent_is_kept() {
     let output = project.sh(0, "$M ::: 'echo new | tee env/lib/a out; rm node_modules/b; ln -s /bin/sh env/python'");
     assert_contains(&output, r#"changes to "env", "node_modules" were not merged"#);
     assert_eq!(project.sh(0, "cat env/lib/a node_modules/b out"), "old old new");
-    assert_contains(&project.sh(1, "$M ::: 'mkdir ../results; echo 7 > ../results/r'"), r#"wrote "../results""#);
+    assert_contains(&project.sh(1, "$M ::: 'mkdir ../results; echo 7 > ../results/r'"), "add --output ../results");
+    project.sh(1, "$M ::: 'mkdir -p ../../far; echo 7 > ../../far/r'");
+    assert_contains(&project.sh(1, "$0 submit --wait --batch b --input a -- cp a .."), "add --output ../a");
+    assert_contains(
+        &project.sh(1, "$M --plain ::: 'mkdir ../results; echo 7 > ../results/r'"),
+        r#"wrote "../results""#,
+    );
     assert_eq!(project.sh(0, "cat .mutirao-conflicts/*/.mutirao-parent/results/r"), "7");
-    assert_contains(&project.sh(1, "$M ::: 'mkdir -p ../../far; echo 7 > ../../far/r'"), r#"left behind: "../../far""#);
-    assert_contains(&project.sh(1, "$0 submit --wait --input a -- cp a .."), r#"wrote "../a""#);
-    assert_contains(&project.sh(0, "$0 submit --wait --batch b --input a -- cp a .."), "wrote to `..`");
 }
 
 #[test]
@@ -447,7 +450,7 @@ fn random_runs_of_python_equal_a_loop_and_can_be_undone() {
 
 #[test]
 fn an_interrupted_run_continues_without_repeating_its_edits() {
-    for each in ["$M", "$0 each --input {} --output ."] {
+    for each in ["$M", "$0 each --input {} --output . --discard d"] {
         let project = MergeProject::new();
         let line = format!("exec {each} 'echo more >> {{}}; touch {{}}.new; rm -rf d; echo merged'");
         let (reader, mut writer) = std::io::pipe().unwrap();

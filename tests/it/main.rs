@@ -63,6 +63,8 @@ mod node;
 #[cfg(target_os = "linux")]
 mod observer;
 #[cfg(target_os = "linux")]
+mod outside;
+#[cfg(target_os = "linux")]
 mod processes;
 #[cfg(unix)]
 mod project;

@@ -17,9 +17,7 @@ fn jobs_start_in_the_subdirectory_and_are_merged_and_undone_from_there() {
         0,
         "mkdir -p ../tools/lib; touch ../tools/conda-meta; ln -s $PWD/../a absolute; ln -s /none broken; mkfifo pipe",
     );
-    let output =
-        sh(0, "$P --exclude ../tools --batch x 'cat c absolute {} > {}.out; test ! -e ../tools' ::: ../a ../b");
-    assert!(!output.contains("note: these files"), "{output}");
+    sh(0, "$P --exclude ../tools --batch x 'cat c absolute {} > {}.out; test ! -e ../tools' ::: ../a ../b");
     assert_eq!(sh(0, "cat ../a.out ../b.out"), "3 1 1 3 1 2");
     sh(0, "rm -r ../tools");
     assert!(sh(3, "$0 submit --project -- sh -c 'cat c; exit 3'").ends_with(" 3"));
@@ -54,8 +52,8 @@ fn later_commands_and_options_take_paths_as_the_user_types_them() {
 
     sh(0, "$P --exclude ../a --dataset ../b --output {}.n --output-dir all 'cat ../b > {}.n; test ! -e ../a' ::: x");
     assert_eq!(sh(0, "cat x.n all/*/exit"), "2 new 0");
-    assert_contains(&sh(1, "$P --exclude ../a cat ::: ../a"), "../a exists here, but a job could not find it");
-    assert_contains(&sh(1, "$0 each --input . cat ::: ../a"), "with --project, jobs see your project");
+    assert_contains(&sh(1, "$P --exclude ../a cat ::: ../a"), "add --input ../a");
+    assert_contains(&sh(1, "$0 each --input . cat ::: ../a"), "add --input ../a");
 
     let count = r#"$P --batch u --update "cp {} {}.copy; echo ran >> $PWD/../../runs" ::: c"#;
     assert_eq!(sh(0, &format!("({count}; {count}) >/dev/null 2>&1; cat ../../runs c.copy")), "ran 3");

@@ -7,14 +7,14 @@
 //!   job_file   reads and checks a file of jobs          result_lines   the results of such a file
 //!   inputs     the lines, lists and tables of `each`    table          the results of a batch as CSV
 //!   fields     checks of single fields                  collect        saves outputs, and sums up failures
-//!   unsent     hints about files that a job lacked
+//!   hints      notes on what a failed job may lack
 //! ```
 
 pub mod collect;
 pub mod fields;
+pub mod hints;
 pub mod inputs;
 pub mod job_file;
 mod printed;
 pub mod result_lines;
 pub mod table;
-pub mod unsent;

@@ -161,6 +161,19 @@ impl From<&Path> for StoredPath {
     }
 }
 
+/// Stores a path as [`StoredPath`] does, for `#[serde(with)]`.
+pub(crate) mod path {
+    use super::{Deserialize, Deserializer, Path, PathBuf, Serialize, Serializer, StoredPath};
+
+    pub(crate) fn serialize<S: Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::Error> {
+        StoredPath::from(path).serialize(serializer)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PathBuf, D::Error> {
+        Ok(StoredPath::deserialize(deserializer)?.0)
+    }
+}
+
 /// Stores a list of paths as [`StoredPath`] does, for `#[serde(with)]`.
 pub(crate) mod paths {
     use super::{Deserialize, Deserializer, PathBuf, Serializer, StoredPath};

@@ -16,8 +16,8 @@ use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use credentials::CREDENTIALS_IN_USE;
 use credentials::is_credential;
+pub use credentials::{CREDENTIALS_IN_USE, has_credential_name};
 use exclusions::IgnoreRules;
 pub use exclusions::{Exclusions, IGNORE_FILE, PathPatterns, is_ignore_file, literal_pattern};
 use hash_cache::HashCache;

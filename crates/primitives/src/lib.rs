@@ -11,6 +11,7 @@ mod json_hints;
 mod json_stream;
 pub mod limits;
 pub mod line;
+pub mod name_filter;
 pub mod observation;
 pub mod shell;
 mod stream;

@@ -53,9 +53,6 @@ pub struct Surroundings {
     /// The job's `TMPDIR`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub temporary: Option<String>,
-    /// The paths that the job has got from the user, so that it has missed nothing below them.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub sent: Vec<String>,
     /// The paths below which whatever the job writes is among its outputs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub returned: Vec<String>,

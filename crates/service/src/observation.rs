@@ -62,6 +62,12 @@ pub(crate) fn room_in(result: &Value) -> usize {
 
 /// An incomplete report with as many of the missed and written outside paths as fit.
 pub(crate) fn abridge(observation: Observation, mut room: usize) -> Observation {
+    let surroundings = observation.surroundings;
+    let Some(rest) = room.checked_sub(json!(surroundings).to_string().len()) else {
+        // Without its surroundings, a path would be misjudged.
+        return Observation { is_incomplete: true, ..Observation::default() };
+    };
+    room = rest;
     let notable = observation.outside.into_iter().filter(|(_, used)| used.is_missed() || used.is_output());
     let outside = notable.take_while(|entry| {
         let bytes = json!(entry).to_string().len();
@@ -69,5 +75,5 @@ pub(crate) fn abridge(observation: Observation, mut room: usize) -> Observation 
         room = room.saturating_sub(bytes);
         fits
     });
-    Observation { outside: outside.collect(), is_incomplete: true, ..Observation::default() }
+    Observation { outside: outside.collect(), is_incomplete: true, surroundings, ..Observation::default() }
 }

@@ -92,7 +92,7 @@ pub use json::Json;
 pub use message::*;
 pub use mutirao_primitives::limits::*;
 pub use mutirao_primitives::{
-    InvalidInput, JsonStream, Stream, changed_paths, json_mistake, observation, shell, text, time,
+    InvalidInput, JsonStream, Stream, changed_paths, json_mistake, name_filter, observation, shell, text, time,
 };
 pub use names::*;
 pub use protocol::{Protocol, encode_client_greeting};

@@ -27,6 +27,7 @@ use mutirao_client::engine::terminal::gpu_remarks;
 use mutirao_client::files::pending::PendingOutputs;
 use mutirao_client::gather::{Gathered, PlacedJobs};
 use mutirao_client::masters::OUTAGE_TIMEOUT;
+use mutirao_client::outside::ResultCheck;
 use mutirao_client::question::{WithLines, question};
 use mutirao_client::stalls::stuck_job_note;
 use mutirao_client::user_files::undo::LogSubject;
@@ -48,6 +49,7 @@ use crate::cli::confirmation;
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
+use crate::cli::submit::outside::DiscardArgs;
 use crate::cli::submit::project::{InProject, locate};
 use ls::list;
 use missing::BatchCompleteness;
@@ -128,6 +130,8 @@ pub(crate) enum BatchCommand {
         #[arg(long, requires = "table")]
         bom: bool,
         #[command(flatten)]
+        discard: DiscardArgs,
+        #[command(flatten)]
         wait: BatchWaitArgs,
     },
 }
@@ -150,7 +154,7 @@ impl BatchNames {
 
     /// Runs a command for each batch. `job_verb` is the command of `mutirao job` to suggest for a job's id.
     fn for_each(&self, access: Access, job_verb: &str, mut run: impl FnMut(BatchArgs) -> CliResult) -> CliResult {
-        let run = |work: Work| run(BatchArgs { name: work.batch(job_verb)?, request: self.request.clone() });
+        let run = |work: Work| run(BatchArgs::new(work.batch(job_verb)?, &self.request));
         Ok(names::for_each(self.resolve(access)?, run))
     }
 }
@@ -159,6 +163,7 @@ impl BatchNames {
 pub(crate) struct BatchArgs {
     name: ServiceName,
     request: RequestArgs,
+    check: ResultCheck,
 }
 
 #[derive(Args, Debug)]
@@ -219,7 +224,7 @@ pub(crate) fn run(command: BatchCommand) -> CliResult {
         }
         BatchCommand::Cancel(all) => Ok(names::for_each(all.resolve(Access::Change)?, |work| match work {
             Work::Job(job) => change::cancel(&all.request, &job),
-            Work::Batch(name) => BatchArgs { name, request: all.request.clone() }.cancel(),
+            Work::Batch(name) => BatchArgs::new(name, &all.request).cancel(),
         })),
         BatchCommand::Close(all) => {
             all.for_each(Access::Change, "show", |batch| batch.change(|_, _| Ok(()), Client::close_batch, "closed"))
@@ -235,14 +240,18 @@ pub(crate) fn run(command: BatchCommand) -> CliResult {
         BatchCommand::Results { batch, table: true, .. } if batch.name.len() > 1 => {
             Err(CommandError::usage("--table takes one batch, because each has its own columns"))
         }
-        BatchCommand::Results { batch, table: true, bom, wait, .. } => batch.for_each(Access::Read, "show", |batch| {
-            wait.explain_interrupt(&batch.name)?;
-            let until = wait.deadline();
-            let (jobs, gaps) = batch.all_jobs(until)?;
-            Ok(gaps.report(batch.print_table(mutirao_batch::table::in_input_order(jobs), until, bom)?))
-        }),
-        BatchCommand::Results { batch, output_dir: dir, save, keep_order, wait, .. } => {
+        BatchCommand::Results { batch, table: true, bom, wait, discard, .. } => {
             batch.for_each(Access::Read, "show", |batch| {
+                let batch = BatchArgs { check: discard.check(), ..batch };
+                wait.explain_interrupt(&batch.name)?;
+                let until = wait.deadline();
+                let (jobs, gaps) = batch.all_jobs(until)?;
+                Ok(gaps.report(batch.print_table(mutirao_batch::table::in_input_order(jobs), until, bom)?))
+            })
+        }
+        BatchCommand::Results { batch, output_dir: dir, save, keep_order, wait, discard, .. } => {
+            batch.for_each(Access::Read, "show", |batch| {
+                let batch = BatchArgs { check: discard.check(), ..batch };
                 wait.explain_interrupt(&batch.name)?;
                 let root = InProject::of(LogSubject::Batch(batch.name.as_str()));
                 let dir = dir.as_deref().map(|dir| locate(root.get(), dir));
@@ -258,10 +267,14 @@ pub(super) fn cancel_if_own(name: ServiceName, request: &RequestArgs) -> CliResu
         let hint = format!("to cancel it anyway: {PROGRAM} batch cancel {name}");
         return Err(CommandError::from(format!("`{name}` is a batch with other users' jobs")).with_hint(hint));
     }
-    BatchArgs { name, request: request.clone() }.cancel()
+    BatchArgs::new(name, request).cancel()
 }
 
 impl BatchArgs {
+    fn new(name: ServiceName, request: &RequestArgs) -> BatchArgs {
+        BatchArgs { name, request: request.clone(), check: ResultCheck::default() }
+    }
+
     fn cancel(&self) -> CliResult {
         let open = self.jobs(|status| !status.is_ended())?;
         confirmation::for_cancelling(&mut self.request.to.open(), open.iter().map(|(_, job)| job))?;
@@ -381,7 +394,9 @@ impl BatchArgs {
         let missing = max_count - total(&batch.counts);
         let fault =
             (missing > 0).then(|| format!("{missing} jobs of the batch have expired, or are on an unavailable master"));
-        Ok(CommandOutput { code, ..shown }.with_errors(fault).print())
+        let is_success = wait.wait.is_some() && code == exit::OK;
+        let refusal = if is_success { self.check.refusal_of_batch(&connection, &self.name) } else { None };
+        Ok(CommandOutput { code, ..shown }.with_errors(fault).with_errors(refusal).print())
     }
 }
 

@@ -10,6 +10,7 @@ use mutirao_client::command_result::is_truncated;
 use mutirao_client::engine::results::{OutcomeCounts, ResultsError};
 use mutirao_client::engine::saving::{FileLinkPools, write};
 use mutirao_client::files::SaveReport;
+use mutirao_client::outside::ResultCheck;
 use mutirao_client::write_with::write_with;
 use mutirao_os::PROGRAM;
 use mutirao_wire::text::one_line;
@@ -18,6 +19,7 @@ use serde_json::json;
 
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::tagged::tagged;
+use crate::cli::submit::outside::kept_note;
 use crate::cli::submit::progress::print_over_bar;
 use crate::cli::{exit, stderr};
 
@@ -60,12 +62,18 @@ pub(crate) struct ResultPrinter<'a> {
     pub(crate) bar: ProgressBar,
     pub(crate) collector: Collector,
     pub(crate) links: FileLinkPools,
+    pub(crate) check: ResultCheck,
+    /// Whether the next job is only saved, because the output for its input has been printed before.
+    pub(crate) is_muted: bool,
 }
 
 impl ResultPrinter<'_> {
     /// Saves and prints a job, with `tag` before each line. Fails only if standard output cannot be written.
     pub(crate) fn show(&mut self, job: &FinishedJob<'_>, tag: &[u8]) -> io::Result<()> {
-        let ResultPrinter { request, bar, collector, links, .. } = self;
+        let ResultPrinter { request, bar, collector, links, check, is_muted, .. } = self;
+        if !job.status.is_ok() && check.is_withheld(job.id) {
+            collector.transaction.withhold(job.id);
+        }
         let mut open = || links.outputs_of(&request.to.open_at(job.master), job.id, job.result);
         bar.inc(1);
         let is_repeated = collector.failures.repeats(job);
@@ -82,7 +90,9 @@ impl ResultPrinter<'_> {
             let is_saved = collector.save(job, &outputs).map_err(|error| report_error(collector, error)).is_ok();
             // One write keeps the notes of other threads from coming between a job's errors and its status.
             let mut errors = BufWriter::new(io::stderr());
-            if request.json {
+            if *is_muted && job.status.is_ok() {
+                return Ok(());
+            } else if request.json {
                 writeln!(io::stdout(), "{}", request.style().value(&json_line(job)))?;
                 if collector.transaction.folders_in().is_none() && job.result.is_some_and(is_truncated) {
                     eprintln!("error: job {}: its output is truncated in JSON; --output-dir saves all of it", job.id);
@@ -159,8 +169,13 @@ impl ResultPrinter<'_> {
                 tally.left_on_master
             );
         }
-        let advice = failures.advice(batch, rerun, transaction.merges());
-        failures.unsent_note.iter().chain(&advice).for_each(|text| eprintln!("{text}"));
+        if self.check.has_refused() {
+            // A retry would lack the same files.
+            eprint!("{}", kept_note(&self.check, &format!("batch results {batch} --wait")));
+        } else {
+            let advice = failures.advice(batch, rerun, transaction.merges());
+            failures.note.iter().chain(&advice).for_each(|text| eprintln!("{text}"));
+        }
         if *delivery == Delivery::Complete { code } else { exit::FAILURE }
     }
 }

@@ -44,6 +44,7 @@ impl BatchArgs {
     ) -> CliResult {
         let (all, gaps) = self.all_jobs(until)?;
         let all = in_input_order(all);
+        self.introduce(&all);
         // With `--output-dir`, save the `--output` paths only on request: the user expects no files outside that
         // directory.
         let mut pending =
@@ -64,15 +65,22 @@ impl BatchArgs {
             warn_on_interrupt("repeat this command".to_owned())?;
         }
         let total = jobs.len();
-        let BatchArgs { name: batch, request } = self;
+        let BatchArgs { name: batch, request, check } = self;
         let mut collector = Collector::new(transaction);
         collector.failures.project = project.cloned();
-        let mut printer =
-            ResultPrinter { request, batch, bar: progress_bar(total), collector, links: Default::default() };
+        let mut printer = ResultPrinter {
+            request,
+            batch,
+            bar: progress_bar(total),
+            collector,
+            links: Default::default(),
+            check: check.clone(),
+            is_muted: false,
+        };
         let exchange = PipelinedRequests::long_polling(&request.to.open(), show);
         let mut order = InputOrder::default();
         let mut print = |job: &FinishedJob<'_>| printer.show(job, b"");
-        let outcome = collect_results(&jobs, exchange, until, &mut |jobs, _| {
+        let outcome = collect_results(&jobs, exchange, until, check, &mut |jobs, _| {
             let mut ended = jobs.iter().filter(|job| job.ended);
             ended.try_for_each(|job| if keeps_order { order.add(numbers[job.id], job, &mut print) } else { print(job) })
         });
@@ -91,6 +99,12 @@ impl BatchArgs {
         let code = code.max(printer.finish(outcome, Some(total as u64), Some(Rerun::Retry)));
         printer.collector.transaction.close();
         Ok(gaps.report(code))
+    }
+
+    /// Prepares the check of these jobs' results.
+    fn introduce(&self, jobs: &[JobRecord]) {
+        jobs.iter().for_each(|job| self.check.add_record(job));
+        self.check.remember_discards(self.name.as_str());
     }
 
     /// What is left to save of these jobs in the current directory. While their own command still runs, it saves the
@@ -138,6 +152,7 @@ impl BatchArgs {
 
     /// Prints the table of these jobs, waiting for them no later than `until`. Returns the exit code.
     pub(super) fn print_table(&self, mut jobs: Vec<JobRecord>, until: Option<Instant>, has_bom: bool) -> CliResult {
+        self.introduce(&jobs);
         let to = &self.request.to;
         let (add, rows) = crossbeam_channel::unbounded();
         jobs.iter().enumerate().try_for_each(move |(row, job)| add.send((job.view.job_id.clone(), row)))?;
@@ -146,10 +161,11 @@ impl BatchArgs {
         table.is_for_terminal = io::stdout().is_terminal();
         // The rows of jobs that have finished since they were listed, so that their records are out of date.
         let mut outdated = Vec::new();
+        let mut refused = Vec::new();
         let mut is_incomplete = false;
         let mut links = FileLinkPools::default();
         let exchange = PipelinedRequests::long_polling(&to.open(), show);
-        let counts = collect_results(&rows, exchange, until, &mut |outcomes, _| {
+        let counts = collect_results(&rows, exchange, until, &self.check, &mut |outcomes, _| {
             for outcome in outcomes.iter().filter(|outcome| outcome.ended) {
                 let job = &jobs[*outcome.info].view;
                 outdated.extend((CollectedStatus::Known(job.status) != outcome.status).then_some(*outcome.info));
@@ -159,6 +175,7 @@ impl BatchArgs {
                     is_incomplete = true;
                 }
                 if !outcome.status.is_ok() {
+                    refused.push((*outcome.info, outcome.reason.map(str::to_owned)));
                     let status = outcome.with_reason(outcome.status.as_str());
                     eprintln!("{}", one_line(&format!("row {}, job {}: {status}", outcome.info + 1, outcome.id)));
                 }
@@ -179,6 +196,13 @@ impl BatchArgs {
                 if let Some(record) = newer.remove(&jobs[row].view.job_id) {
                     jobs[row] = record;
                 }
+            }
+        }
+        // The master lists a job whose result was refused as it has ended.
+        for (row, reason) in refused {
+            if jobs[row].view.status == JobStatus::Ok {
+                jobs[row].view.status = JobStatus::Nok;
+                jobs[row].view.reason = reason;
             }
         }
         if let Err(error) = table.write(&jobs, command_text, &mut BufWriter::new(io::stdout().lock())) {

@@ -9,6 +9,7 @@ use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::Client;
 use mutirao_client::engine::saving::FileLinkPools;
 use mutirao_client::files::pending::{PendingJob, PendingOutputs};
+use mutirao_client::outside::ResultCheck;
 use mutirao_client::transaction::Transaction;
 use mutirao_client::user_files::undo::is_running;
 use mutirao_os::PROGRAM;
@@ -45,7 +46,7 @@ impl BatchArgs {
         is_wanted: fn(JobStatus) -> bool,
         pending_of: impl FnMut(&JobRecord) -> PendingJob,
     ) -> CliResult {
-        save_jobs(&self.request.to, &self.name, &self.jobs(is_wanted)?, pending_of)
+        save_jobs(&self.request.to, &self.name, &self.jobs(is_wanted)?, &self.check, pending_of)
     }
 }
 
@@ -54,6 +55,7 @@ pub(crate) fn save_jobs(
     to: &ToArgs,
     batch: &BatchName,
     jobs: &[(Address, JobRecord)],
+    check: &ResultCheck,
     mut pending_of: impl FnMut(&JobRecord) -> PendingJob,
 ) -> CliResult {
     let pending = jobs.iter().map(|(_, job)| (job.view.job_id.clone(), pending_of(job)));
@@ -64,7 +66,13 @@ pub(crate) fn save_jobs(
     for (master, job) in jobs.iter().filter(|(_, job)| transaction.pending_of(&job.view.job_id).is_some()) {
         let id = &job.view.job_id;
         let master = to.open_at(master);
-        let view = Client::from_connection(master.duplicate()).status(id, Duration::ZERO)?;
+        let mut view = Client::from_connection(master.duplicate()).status(id, Duration::ZERO)?;
+        check.add_record(job);
+        // The command that shows the job says why.
+        if view.status == JobStatus::Ok && check.apply(&master, &mut view) {
+            code = exit::FAILURE;
+            continue;
+        }
         // A job that has never run has no files.
         if view.status != JobStatus::Ok && view.result.is_none() {
             continue;

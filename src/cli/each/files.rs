@@ -6,7 +6,7 @@ use std::path::{Component, Path, PathBuf};
 
 use clap::Args;
 use mutirao_batch::fields::parse_checkpoint;
-use mutirao_batch::inputs::{EachInput, EachInputs, PathTemplate};
+use mutirao_batch::inputs::{EachInput, PathTemplate, Placeholders};
 use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::files::datasets::JobDatasets;
 use mutirao_client::files::inputs::{Exclusions, InputFiles, InputNaming};
@@ -21,6 +21,7 @@ use super::EachArgs;
 use super::resume::values_of;
 use crate::cli::submit::files::ExcludeArgs;
 use crate::cli::submit::job_args::check_patterns;
+use crate::cli::submit::outside::TypedPaths;
 use crate::cli::submit::project::{ProjectJobs, locate, locate_dataset};
 
 /// The options of `mutirao each` for files.
@@ -44,15 +45,19 @@ pub(super) struct EachFileArgs {
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), conflicts_with = "workdir")]
     pub(super) output: Vec<PathBuf>,
 
-    /// Leave matching outputs, such as Rplots.pdf, out of the merge of --project or --output .; same syntax as .gitignore; can be
-    /// repeated
+    /// Leave matching outputs, such as Rplots.pdf, out of the merge of --project or --output .; same syntax as .gitignore.
+    /// For a path that a job has lacked or left on its worker, accept the result anyway; can be repeated
     #[arg(long, value_name = "PATTERN", help_heading = "Files")]
     pub(super) discard: Vec<String>,
 }
 
 impl EachFileArgs {
+    pub(super) fn typed_paths(&mut self) -> TypedPaths<'_> {
+        TypedPaths { input: &mut self.input, dataset: &mut self.dataset, output: &mut self.output }
+    }
+
     /// Resolves the file options. `args` is the full command line that they belong to.
-    pub(super) fn paths(&self, args: &EachArgs, inputs: &EachInputs) -> Result<(BatchPaths, RunFiles), String> {
+    pub(super) fn paths(&self, args: &EachArgs, inputs: &Placeholders) -> Result<(BatchPaths, RunFiles), String> {
         let job = &args.job;
         let output_dir = args.output_dir.as_deref();
         let template = |path: &Path| inputs.path(path.as_os_str().as_encoded_bytes());
@@ -74,8 +79,10 @@ impl EachFileArgs {
         }
         let is_here = |path: &PathBuf| path.components().eq([Component::CurDir]);
         let merges = project.is_some() || self.output.iter().any(is_here);
-        if !merges && !self.discard.is_empty() {
-            return Err("--discard applies to merged outputs, so it needs --project or `--output .`".to_owned());
+        if !merges && self.discard.iter().any(|pattern| pattern.contains(['*', '?', '['])) {
+            return Err(
+                "a pattern of --discard applies to merged outputs, so it needs --project or `--output .`".to_owned()
+            );
         }
         let discards = project.map_or_else(|| self.discard.clone(), |project| project.patterns(&self.discard));
         PathPatterns::new(&discards).map_err(|error| format!("--discard: {error}"))?;
@@ -122,7 +129,7 @@ impl EachFileArgs {
 /// Splits paths into those shared by all jobs and per-job templates that contain a placeholder.
 fn split_shared_paths(
     paths: &[PathBuf],
-    inputs: &EachInputs,
+    inputs: &Placeholders,
     project: Option<&Project>,
 ) -> (Vec<PathBuf>, Vec<PathTemplate>) {
     let mut shared = Vec::new();

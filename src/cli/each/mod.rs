@@ -14,6 +14,7 @@ mod jobs;
 pub(super) mod outputs;
 mod parallel;
 mod resume;
+mod rounds;
 mod source;
 
 use std::env;
@@ -21,20 +22,21 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use clap::Args;
-use mutirao_batch::inputs::{EachInput, Shell};
+use mutirao_batch::inputs::{EachInput, Placeholders, Shell};
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::engine::piped_input::has_piped_input;
-use mutirao_client::engine::spill_map::SpillMap;
 use mutirao_client::engine::{BatchPlan, BatchRun, DefaultBash, PlanSettings};
+use mutirao_client::outside::{JobOrigin, ResultCheck};
 use mutirao_client::transaction::{Opened, RunFiles, Transaction};
 use mutirao_os::PROGRAM;
+use mutirao_wire::BatchName;
 use mutirao_wire::batch::digest;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{BatchName, Json};
 use serde_json::json;
 
 use super::submit::job_args::JobSettings;
+use super::submit::outside::OutsideOptions;
 use super::submit::progress::{SubmitMonitor, empty_update, preview, unsent};
 use super::submit::work::default_shell;
 use crate::cli::batch::printer::ResultPrinter;
@@ -49,6 +51,7 @@ use jobs::JobTemplate;
 use outputs::EachCollector;
 use parallel::{ParallelArgs, parse_jobs};
 use resume::InputStream;
+use rounds::{Rounds, StoredInputs};
 use source::EachJobSource;
 
 /// Options of `mutirao each`.
@@ -152,32 +155,65 @@ pub(crate) fn run(mut args: EachArgs) -> CliResult {
     args.job.find_project()?;
     args.output_dir = args.output_dir.map(|dir| args.job.project.locate(&dir));
     args.job.complete(&mut args.files.input, &args.files.dataset).map_err(CommandError::usage)?;
+    let discards = Vec::from_iter(args.files.discard.iter().map(PathBuf::from));
+    let mut outside = OutsideOptions::new(args.job.project.get(), args.files.typed_paths(), &discards);
     if args.returns_files() {
         args.files.output.push(".".into());
         // A checkpoint that has the same name in all jobs is their state, and would only conflict.
         let common = args.job.table.checkpoints.iter().filter(|path| !path.contains('{'));
         args.files.discard.extend(common.map(|path| format!("/{}", name_in_job(path.as_ref()))));
     }
-    let (mut inputs, total, mut paths, files) = args.open().map_err(unsent)?;
+    let (mut inputs, mut total, placeholders) = args.open().map_err(unsent)?;
+    let mut rounds = Rounds::default();
+    let mut code = exit::OK;
+    loop {
+        let stored = StoredInputs::default();
+        if outside.may_repeat(&args.job) && !args.detach {
+            inputs = stored.recording(inputs);
+        }
+        let (own, check) = run_round(&mut args, (inputs, total), &placeholders, &outside, &mut rounds)?;
+        // An update collects all its jobs in each round.
+        code = if args.job.update { own } else { code.max(own) };
+        let Some(check) = check else { return Ok(code) };
+        outside.prepare_round(&check, &mut args.job, args.files.typed_paths());
+        let numbers = rounds.next_inputs();
+        total = Some(numbers.len());
+        inputs = stored.take(numbers.into_iter());
+    }
+}
+
+/// Submits one [round](rounds). Returns its exit code, and its check if some inputs need another round.
+fn run_round(
+    args: &mut EachArgs,
+    (inputs, total): (InputIter, Option<usize>),
+    placeholders: &Placeholders,
+    outside: &OutsideOptions,
+    rounds: &mut Rounds,
+) -> CliResult<(u8, Option<ResultCheck>)> {
+    let is_last = |code| (code, None);
+    let (mut inputs, mut paths, files) = args.paths(inputs, placeholders).map_err(unsent)?;
     if args.dry_run && !args.job.update {
-        return print_commands(inputs, &args);
+        return print_commands(inputs, args).map(is_last);
     }
     let mut transaction = Transaction::open(files);
-    args.job.prepare_software(args.inputs.command.as_slice(), &args.files.input)?;
+    if args.job.bundle.is_none() {
+        args.job.prepare_software(args.inputs.command.as_slice(), &args.files.input)?;
+    }
+    let args = &*args;
     let dir = args.directory(&paths)?;
     let is_shared = dir.is_some();
     let mut plan = args.plan(total, is_shared);
     args.share_inputs(&mut transaction, &mut plan, &mut paths)?;
-    let mut template = JobTemplate::new(&args, dir, paths, &plan);
+    let mut template = JobTemplate::new(args, dir, paths, &plan);
     let Some(first) = inputs.next().transpose().map_err(unsent)? else {
-        return args.end_without_inputs();
+        return args.end_without_inputs().map(is_last);
     };
     if args.dry_run {
         let mut inputs = InputStream::start(first, inputs)?;
         resume::examine_finished_jobs(&mut transaction, &template, &mut inputs)?;
         let transaction = transaction.begin(&plan, is_shared)?;
         let jobs = inputs.ahead.into_iter().chain(inputs.rest).map(|input| template.job(input?, &transaction));
-        return preview(plan, jobs.map(|job| Ok(job.map_err(unsent)?.0)), args.request.json);
+        return preview(plan, jobs.map(|job| Ok(job.map_err(unsent)?.0)), args.request.json).map(is_last);
     }
     let first_job = template.check_first(&first)?;
     let mut inputs = InputStream::start(first, inputs)?;
@@ -187,14 +223,23 @@ pub(crate) fn run(mut args: EachArgs) -> CliResult {
     resume::resume(&transaction, &mut plan, &template, &first_job, &mut inputs);
     let batch = template.name_batch(&mut plan)?;
     let transaction = transaction.begin(&plan, is_shared)?;
-    let (outputs, feedback) = EachCollector::new(&args, &batch, &plan, &transaction, is_shared);
+    let origin = JobOrigin::here(args.job.project.get(), !is_shared, plan.options());
+    let check = outside.check(&args.job, origin, outside.may_repeat(&args.job));
+    check.remember_discards(batch.as_str());
+    let (outputs, feedback) = EachCollector::new(args, &batch, &plan, &transaction, is_shared, (&check, rounds));
     let run = plan.start()?;
     let watch = watch(&run, &batch, &outputs.printer)?;
     let mut jobs = EachJobSource::new(template, &transaction, &batch, inputs, feedback, outputs.printer.bar.clone());
     let (summary, ending) = run.submit_all(&mut jobs, &|progress| watch.update(progress), |jobs| outputs.run(jobs))?;
     let code = jobs.finish(summary, ending, &watch);
     transaction.close();
-    code
+    let code = code?;
+    if rounds.repeated.is_empty() {
+        return Ok(is_last(code));
+    }
+    ResultCheck::withdraw(&args.request.to.open(), &batch, &std::mem::take(&mut rounds.withdrawn))?;
+    watch.hand_over();
+    Ok((code, Some(check)))
 }
 
 /// Tells the user if this run resumes an interrupted one, and starts the monitor that explains delays in submitting the
@@ -336,14 +381,33 @@ impl EachArgs {
 
     /// Opens the inputs, and returns their number if known. A `--halt` percentage needs that number, so all inputs are
     /// then read first.
-    fn open(&self) -> Result<(InputIter, Option<usize>, BatchPaths, RunFiles), String> {
+    fn open(&self) -> Result<(InputIter, Option<usize>, Placeholders), String> {
         let mut inputs = self.inputs.open(self.shell(), &self.parallel)?;
         if self.dry_run && !self.job.update && !self.request.json {
             inputs.quote_in_place();
         }
         self.job.project.enter().map_err(|error| format!("--project: {error}"))?;
-        let (mut paths, files) = self.files.paths(self, &inputs)?;
+        let placeholders = inputs.placeholders();
         let total = inputs.total().and_then(|total| usize::try_from(total).ok());
+        if total.is_some() || !self.halt.is_some_and(|halt| halt.is_percent) {
+            return Ok((Box::new(inputs), total, placeholders));
+        }
+        let stored = StoredInputs::default();
+        let mut count = 0;
+        for input in inputs {
+            stored.put(&input?);
+            count += 1;
+        }
+        Ok((stored.take(1..=count), usize::try_from(count).ok(), placeholders))
+    }
+
+    /// Resolves the file options for these inputs.
+    fn paths(
+        &self,
+        inputs: InputIter,
+        placeholders: &Placeholders,
+    ) -> Result<(InputIter, BatchPaths, RunFiles), String> {
+        let (mut paths, files) = self.files.paths(self, placeholders)?;
         let mut inputs = inputs.peekable();
         // If a dataset path has a placeholder, only an actual input shows whether the path is relative.
         if !self.files.dataset.is_empty()
@@ -351,24 +415,7 @@ impl EachArgs {
         {
             paths.transfers_files |= paths.own_datasets(first).iter().any(|path| path.is_relative());
         }
-        if total.is_some() || !self.halt.is_some_and(|halt| halt.is_percent) {
-            return Ok((Box::new(inputs), total, paths, files));
-        }
-        let mut spill = SpillMap::default();
-        let mut count = 0;
-        for input in inputs {
-            let EachInput { number, line, row, values } = input?;
-            spill.put(number, &(line, row.as_str().to_owned(), values));
-            count = number;
-        }
-        let again = move |number| {
-            let (line, row, values) = spill
-                .take(number)
-                .map_err(|error| error.to_string())?
-                .ok_or("cannot read an input from its temporary file; repeat the command")?;
-            Ok(EachInput { number, line, row: Json::trusted(row), values })
-        };
-        Ok((Box::new((1..=count).map(again)), usize::try_from(count).ok(), paths, files))
+        Ok((Box::new(inputs), paths, files))
     }
 
     /// The directory in which the commands run, unless each job has its own. A relative path is resolved against the

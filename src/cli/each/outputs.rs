@@ -1,7 +1,7 @@
 //! Waits for the accepted jobs of `mutirao each` and prints their outputs, in input order with `-k`. It also tells the
 //! submitting thread when it may continue and when `--halt` stops it.
 
-use std::io;
+use std::{io, mem};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use indicatif::ProgressBar;
@@ -13,12 +13,14 @@ use mutirao_client::engine::exchange::PipelinedRequests;
 use mutirao_client::engine::results::{CollectedJob, CollectedStatus, OutcomeCounts, ResultsError, collect_results};
 use mutirao_client::engine::saving::JobDescription;
 use mutirao_client::engine::spill_map::SpillQueue;
+use mutirao_client::outside::ResultCheck;
 use mutirao_client::transaction::Transaction;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::{Address, BatchName, Body, JobId, JobStatus};
 
 use super::EachArgs;
 use super::halt::HaltMode;
+use super::rounds::Rounds;
 use crate::cli::batch::printer::ResultPrinter;
 use crate::cli::exit;
 use crate::cli::job::change::change_many;
@@ -47,6 +49,9 @@ pub(super) struct EachCollector<'a> {
     /// The channel to the submitting thread, used only if the number of unfinished jobs is limited. It closes when
     /// collection stops.
     feedback: Sender<CollectorFeedback>,
+    rounds: &'a mut Rounds,
+    /// How many jobs were counted as successful, but run again.
+    overtaken: usize,
 }
 
 /// The result of collecting the outputs.
@@ -56,6 +61,8 @@ pub(super) struct CollectOutcome {
     pub(super) is_finished: bool,
     /// Whether the outputs of all accepted jobs have arrived.
     pub(super) is_complete: bool,
+    /// Whether `--discard` would deliver a result that was refused.
+    pub(super) has_refusals: bool,
 }
 
 /// The progress of collecting the outputs.
@@ -78,22 +85,44 @@ impl<'a> EachCollector<'a> {
         plan: &BatchPlan,
         transaction: &Transaction,
         is_shared: bool,
+        (check, rounds): (&ResultCheck, &'a mut Rounds),
     ) -> (Self, Receiver<CollectorFeedback>) {
         let total = plan.settings().total.unwrap_or_default();
         let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total) };
         let mut collector = Collector::new(transaction.clone());
         collector.failures.project = transaction.project().cloned();
-        let printer = ResultPrinter { request: &args.request, batch, bar, collector, links: Default::default() };
+        let printer = ResultPrinter {
+            request: &args.request,
+            batch,
+            bar,
+            collector,
+            links: Default::default(),
+            check: check.clone(),
+            is_muted: false,
+        };
         let (feedback, receiver) = unbounded();
         let uses = plan.uses.clone();
-        (EachCollector { args, printer, total, uses, has_files: plan.has_files(), is_shared, feedback }, receiver)
+        (
+            EachCollector {
+                args,
+                printer,
+                total, uses,
+                has_files: plan.has_files(),
+                is_shared,
+                feedback,
+                rounds,
+                overtaken: 0,
+            },
+            receiver,
+        )
     }
 
     pub(super) fn run(mut self, jobs: &SpillQueue<InputInfo>) -> CollectOutcome {
         let mut progress = CollectProgress::default();
         let mut exchange = PipelinedRequests::long_polling(&self.args.request.to.open(), show);
         exchange.may_gather = self.args.max_in_flight().is_none();
-        let outcome = collect_results(jobs, exchange, None, &mut |ended, _| {
+        let check = self.printer.check.clone();
+        let outcome = collect_results(jobs, exchange, None, &check, &mut |ended, _| {
             self.printer.bar.set_length(jobs.count().max(self.total as u64));
             ended.iter().for_each(|job| self.uses.on_collected(job));
             ended.iter().try_for_each(|job| self.on_job_end(job, &mut progress))
@@ -102,9 +131,14 @@ impl<'a> EachCollector<'a> {
             mutirao_client::engine::terminal::refresh_project();
         }
         if jobs.count() == 0 {
-            return CollectOutcome { code: exit::OK, is_finished: true, is_complete: false };
+            return CollectOutcome { code: exit::OK, is_finished: true, is_complete: false, has_refusals: false };
         }
         let outcome = outcome.and_then(|_| Ok(progress.order.release(true, &mut |job| self.show(job))?));
+        progress.counts.ok -= self.overtaken;
+        if progress.halted.is_some() || outcome.is_err() {
+            // No round follows, so these jobs stay failed.
+            progress.counts.failed += mem::take(&mut self.rounds.repeated).len();
+        }
         let outcome = outcome.map(|()| progress.counts);
         // If cancelling fails, the jobs stay BURIED and still do not run.
         change_many(&self.args.request.to, progress.buried, Body::cancel);
@@ -121,17 +155,24 @@ impl<'a> EachCollector<'a> {
         let is_finished = is_over && collector.delivery != Delivery::Failed;
         self.printer.report_saving();
         let is_complete = outcome.is_ok() && self.printer.collector.delivery == Delivery::Complete;
-        if is_complete && is_finished && progress.counts.failed == 0 {
+        let is_last_round = self.rounds.repeated.is_empty();
+        if is_complete && is_finished && is_last_round && progress.counts.failed == 0 {
             self.printer.collector.transaction.settle_folders();
         }
         let rerun = if self.args.job.update { Rerun::RepeatUpdate } else { Rerun::Retry };
         // Don't suggest a retry after a halt, because it would omit the inputs that were never started.
-        let code = self.printer.finish(outcome, total, progress.halted.is_none().then_some(rerun));
+        let code = if is_last_round || progress.counts != OutcomeCounts::default() {
+            self.printer.finish(outcome, total, progress.halted.is_none().then_some(rerun))
+        } else {
+            self.printer.bar.finish_and_clear();
+            exit::OK
+        };
         let code = match self.args.halt {
             Some(halt) if is_complete => progress.halted.unwrap_or_else(|| halt.code(progress.counts, self.total)),
             _ => code,
         };
-        CollectOutcome { code, is_finished, is_complete }
+        let has_refusals = is_last_round && !check.discard_options().is_empty();
+        CollectOutcome { code, is_finished, is_complete: is_complete && is_last_round, has_refusals }
     }
 
     fn on_job_end(&mut self, job: &CollectedJob<'_, InputInfo>, progress: &mut CollectProgress) -> io::Result<()> {
@@ -141,6 +182,14 @@ impl<'a> EachCollector<'a> {
             if is_buried {
                 progress.buried.push((job.master.clone(), job.id.clone()));
             }
+            return Ok(());
+        }
+        // With -k or -j 1, a job must not overtake an earlier one that runs again.
+        let is_ordered = self.args.keep_order || self.args.is_serial() && self.printer.collector.transaction.merges();
+        let follows_repeated = is_ordered && self.rounds.repeated.first().is_some_and(|first| first < number);
+        if self.printer.check.is_repeated(job.id) || follows_repeated && !self.is_shared {
+            self.repeat(job);
+            self.release(*number);
             return Ok(());
         }
         let forgotten;
@@ -194,6 +243,13 @@ impl<'a> EachCollector<'a> {
         Ok(())
     }
 
+    /// Leaves a job's input to the next round.
+    fn repeat(&mut self, job: &CollectedJob<'_, InputInfo>) {
+        self.rounds.repeated.insert(job.info.0);
+        self.rounds.withdrawn.push(job.id.clone());
+        self.printer.bar.inc(1);
+    }
+
     /// Lets another job start in place of the one for this input.
     fn release(&self, number: u64) {
         if self.args.max_in_flight().is_some() {
@@ -202,6 +258,18 @@ impl<'a> EachCollector<'a> {
     }
 
     fn show(&mut self, job: &CollectedJob<'_, InputInfo>) -> io::Result<()> {
+        let (number, ..) = job.info;
+        // This job has finished before the earlier one was found to run again.
+        if self.args.keep_order && !self.is_shared && self.rounds.repeated.first().is_some_and(|first| first < number) {
+            self.overtaken += usize::from(job.status.is_ok());
+            self.repeat(job);
+            return Ok(());
+        }
+        if self.args.job.update {
+            let is_printed = self.rounds.shown.entry(*number).or_default();
+            self.printer.is_muted = *is_printed;
+            *is_printed |= job.status.is_ok();
+        }
         let CollectedJob { master, id, info: (_, command, outputs, (tag, row)), status, ended, result, reason, cause } =
             *job;
         let outputs = outputs.iter().cloned().map(super::files::path_from_bytes).collect();

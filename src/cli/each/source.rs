@@ -90,7 +90,7 @@ impl<'a> EachJobSource<'a> {
         watch: &SubmitMonitor,
     ) -> CliResult {
         drop(self.progress.advisor);
-        let CollectOutcome { code, is_finished, is_complete } = collected;
+        let CollectOutcome { code, is_finished, is_complete, has_refusals } = collected;
         let code = if sent.is_mixed { code.max(exit::FAILURE) } else { code };
         self.progress.refused.print("input");
         sent.outcome.map_err(|error| watch.failure(error))?;
@@ -105,7 +105,7 @@ impl<'a> EachJobSource<'a> {
             eprintln!("{}", collection_hint(self.batch));
         }
         let is_complete = is_complete && self.progress.halted.is_none();
-        self.transaction.finish(sent.submitter.record, RunEnd { is_finished, is_complete });
+        self.transaction.finish(sent.submitter.record, RunEnd { is_finished, is_complete, has_refusals });
         Ok(code.max(self.progress.announced.unwrap_or(exit::OK)))
     }
 

@@ -18,6 +18,7 @@ use mutirao_client::files::bundle::packages_of;
 use mutirao_client::files::outputs::JobOutputs;
 use mutirao_client::files::pending::PendingOutputs;
 use mutirao_client::job_output::{Following, OutputWriter};
+use mutirao_client::outside::ResultCheck;
 use mutirao_client::transaction::{NamedOutputs, SingleJob, Transaction};
 use mutirao_client::user_files::undo::{LogSubject, is_running};
 use mutirao_client::waiting::{JobWaiter, record_of, status_query};
@@ -36,7 +37,8 @@ use crate::cli::names::{self, Access};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, OutputStyle};
 use crate::cli::submit::interruption::{say_on_interrupt, warn_on_interrupt};
-use crate::cli::submit::outputs::OutputSaver;
+use crate::cli::submit::outputs::{OutputSaver, apply_check};
+use crate::cli::submit::outside::{DiscardArgs, kept_note};
 use crate::cli::submit::project::InProject;
 use crate::cli::submit::work::{JobArgs, WaitLimit};
 
@@ -70,6 +72,9 @@ pub(crate) struct ResultArgs {
     /// Download all output files to this directory; for an unfinished job, its latest checkpoint
     #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser())]
     output_dir: Option<PathBuf>,
+
+    #[command(flatten)]
+    discard: DiscardArgs,
 
     #[command(flatten)]
     inspect: InspectArgs,
@@ -116,7 +121,11 @@ fn show(args: &ResultArgs, job: &JobRef, started: Instant) -> u8 {
     if args.follow {
         follow_reports(&mut master, job, &printed);
     }
-    let outcome = fetch_job(args, job, started, &mut master, &mut |output| lock(&printed).write(output), &mut sleep);
+    let check = args.discard.check();
+    let watch = if args.wait.is_some() || args.follow { watch(&check, &mut master, job) } else { None };
+    let mut outcome =
+        fetch_job(args, job, started, &mut master, &mut |output| lock(&printed).write(output), &mut sleep);
+    drop(watch);
     if args.wait.is_some() {
         mutirao_client::engine::terminal::refresh_project();
     }
@@ -139,23 +148,38 @@ fn show(args: &ResultArgs, job: &JobRef, started: Instant) -> u8 {
             gpu_remarks_on(&mut master, job).iter().for_each(|remark| eprintln!("warning: {remark}"));
         }
     }
+    if let Some(record) = &record {
+        check.add_record(record);
+        check.remember_discards(record.view.job_id.as_str());
+    }
+    let refusal = apply_check(&check, &master, &mut outcome);
     let outputs = NamedOutputs { files: &args.output, dir: args.output_dir.as_deref() };
     let running = view.filter(|view| !view.status.is_ended());
     let checkpoint_error = running.and_then(|view| save_checkpoint(&master, &view.job_id, &outputs).err());
     let saving =
         OutputSaver { transaction: &Transaction::default(), job: &SingleJob { outputs, ..Default::default() } };
     let rest = |outcome, streamed| format_result(args, outcome, streamed);
-    let shown = saving.finish(&master, outcome, args.json, printed.has_output(), rest);
+    let mut shown = saving.finish(&master, outcome, args.json, printed.has_output(), rest).refused(refusal);
+    shown.err.extend(record.iter().map(|record| kept_note(&check, &format!("job show {}", record.view.job_id))));
     let code = shown.with_errors(checkpoint_error.map(|error| error.to_string())).with_errors(errors).print();
     let collected = match record {
-        Some(record) if outputs.is_empty() => collect(args, &master, record).unwrap_or_else(CommandError::report),
+        Some(record) if outputs.is_empty() => {
+            collect(args, &master, record, &check).unwrap_or_else(CommandError::report)
+        }
         _ => exit::OK,
     };
     if code == exit::OK { collected } else { code }
 }
 
+/// Stops an unfinished job if it turns out to need a file, until the returned value is dropped.
+fn watch(check: &ResultCheck, master: &mut Connection, job: &JobRef) -> Option<impl Sized + use<>> {
+    let id = status_of(master, job).ok().filter(|view| !view.status.is_ended())?.job_id;
+    check.add_record(&record_of(master, &id, RecordsQuery::default())?);
+    Some(check.watch(master.duplicate(), id))
+}
+
 /// Saves the files that `submit` has left to a later command in this directory, and returns the exit code.
-fn collect(args: &ResultArgs, master: &Connection, job: JobRecord) -> CliResult {
+fn collect(args: &ResultArgs, master: &Connection, job: JobRecord, check: &ResultCheck) -> CliResult {
     // The jobs of `each` have an input row, and are collected together.
     let (Some(batch), None, true) = (job.options.batch.clone(), &job.options.row, job.view.status.is_ended()) else {
         return Ok(exit::OK);
@@ -167,7 +191,7 @@ fn collect(args: &ResultArgs, master: &Connection, job: JobRecord) -> CliResult 
     if pending.of_job(&job).is_empty() || is_running(batch.as_str(), here) {
         return Ok(exit::OK);
     }
-    save_jobs(&args.to, &batch, &[(master.address().clone(), job)], |job| pending.of_job(job))
+    save_jobs(&args.to, &batch, &[(master.address().clone(), job)], check, |job| pending.of_job(job))
 }
 
 /// Saves the newest checkpoint of a job that has not ended, if `--output-dir` is given.

@@ -129,6 +129,18 @@ impl CommandOutput {
         self
     }
 
+    /// Makes this the output for a job whose result was refused, if there is a `refusal`. It is its error line.
+    pub(crate) fn refused(mut self, refusal: Option<String>) -> CommandOutput {
+        // A job's error line is left out if its command has an exit code of its own.
+        if let Some(line) = refusal.map(|text| format!("error: {text}\n")) {
+            self.code = self.code.max(exit::FAILURE);
+            if !self.err.contains(&line) && !self.out.contains(&line) {
+                self.err += &line;
+            }
+        }
+        self
+    }
+
     /// Prints the output. A closed pipe is not an error.
     pub(crate) fn print(self) -> u8 {
         let [out, err] = self.bytes;

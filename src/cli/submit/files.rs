@@ -8,19 +8,19 @@ use std::sync::{Arc, LazyLock};
 use clap::Args;
 use indicatif::{DecimalBytes, ProgressBar, ProgressFinish, ProgressStyle};
 use mutirao_client::connection::Connection;
-use mutirao_client::engine::naming::{name_in_job, nested_inputs};
+use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::engine::scripts::InputPlacement;
 use mutirao_client::files::datasets::JobDatasets;
 use mutirao_client::files::inputs::{Exclusions, InputFiles, InputNaming};
 use mutirao_client::files::{TRANSFER_OBSERVER, TransferObserver, is_dash, max_file_bytes};
 use mutirao_client::project::Project;
 use mutirao_client::transaction::NamedOutputs;
-use mutirao_files::TreePath;
 use mutirao_wire::Json;
 use mutirao_wire::files::PARAMS_FILE;
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::text::one_line;
 
+use super::outside::TypedPaths;
 use super::project::{locate, locate_dataset};
 use crate::cli::path;
 use crate::cli::software;
@@ -122,6 +122,17 @@ impl SubmitFileArgs {
         options.map(|(option, path)| format!(" {option} {}", shell_word(&path.to_string_lossy()))).collect()
     }
 
+    pub(super) fn typed_paths(&mut self) -> TypedPaths<'_> {
+        TypedPaths { input: &mut self.input, dataset: &mut self.dataset, output: &mut self.output }
+    }
+
+    /// Adds the paths of other options, which are typed in the user's directory.
+    pub(super) fn extend(&mut self, other: SubmitFileArgs, project: Option<&Project>) {
+        self.input.extend(other.input.iter().map(|path| locate(project, path)));
+        self.output.extend(other.output.iter().map(|path| locate(project, path)));
+        self.dataset.extend(other.dataset.iter().map(|path| locate_dataset(project, path)));
+    }
+
     /// Rewrites the paths for the root of the project, and adds that to the inputs.
     pub(super) fn move_to_root(&mut self, project: &Project) {
         self.output.retain(|path| !name_in_job(path).is_empty());
@@ -168,7 +179,7 @@ impl SubmitFileArgs {
         }
         let InputPlacement { naming, misplaced } = InputPlacement::of(&self.input, params);
         if let Some(input) = misplaced {
-            eprintln!("warning: {}", mutirao_batch::unsent::flattened_input_note(&input));
+            eprintln!("warning: {}", mutirao_batch::hints::flattened_input_note(&input));
         }
         let mut inputs = InputFiles::with_datasets(&self.input, &self.dataset, naming, &exclusions)?;
         self.params_file.as_deref().map_or(Ok(()), |path| inputs.add_params(path))?;
@@ -177,15 +188,6 @@ impl SubmitFileArgs {
             inputs.use_params_file()?;
         }
         Ok(inputs)
-    }
-
-    /// The inputs that are placed at the top of the job's directory, without their parent directories.
-    pub(super) fn flattened_inputs(&self, params: &Json) -> Vec<TreePath> {
-        if InputPlacement::of(&self.input, params).naming == InputNaming::LastPart {
-            nested_inputs(&self.input)
-        } else {
-            Vec::new()
-        }
     }
 
     /// Whether the job transfers files, and therefore runs in its own directory.

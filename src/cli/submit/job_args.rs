@@ -55,6 +55,10 @@ pub(crate) struct JobSettings {
     #[arg(long, conflicts_with = "local")]
     neighbours: bool,
 
+    /// Whether a job has lacked something at a neighbour, so that the next ones go to none.
+    #[arg(skip)]
+    pub(crate) stays_in_lab: bool,
+
     /// Set an environment variable; without =VALUE, use its current value; can be repeated. Other users are not
     /// shown the value
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = parse_env)]
@@ -220,11 +224,12 @@ impl JobSettings {
     /// `--local` and `--inherit-env`.
     pub(crate) fn wants_neighbours(&self) -> bool {
         let is_local = self.table.job.options.local || self.inherit_env == Some(true);
-        self.neighbours || !is_local && std::env::var_os("NODE_NEIGHBOURS").is_some_and(|value| value == "1")
+        let is_default = !is_local && std::env::var_os("NODE_NEIGHBOURS").is_some_and(|value| value == "1");
+        !self.stays_in_lab && (self.neighbours || is_default)
     }
 
     pub(crate) fn advisor_options(&self) -> AdvisorOptions {
-        AdvisorOptions { suggests_neighbours: !self.wants_neighbours(), delay: None }
+        AdvisorOptions { suggests_neighbours: !self.wants_neighbours() && !self.stays_in_lab, delay: None }
     }
 
     /// The user's shell, if `--inherit-env` was given and the shell quotes like bash.

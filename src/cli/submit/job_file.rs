@@ -31,6 +31,7 @@ use mutirao_client::engine::written_twice::WrittenTwice;
 use mutirao_client::engine::{self, BatchPlan, JobDraft, JobSource, NextJob, SubmitSummary};
 use mutirao_client::files::datasets::JobDatasets;
 use mutirao_client::files::inputs::{InputFiles, InputNaming};
+use mutirao_client::outside::ResultCheck;
 use mutirao_client::transaction::{RunFiles, Transaction};
 use mutirao_client::waiting::check_no_worker;
 use mutirao_wire::setup::SetupSpec;
@@ -59,7 +60,7 @@ const RESUME_AND_WAIT_HINT: &str =
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Submits the jobs of a file and returns the exit code.
-pub(crate) fn submit(args: &SubmitArgs, path: &Path) -> CliResult {
+pub(crate) fn submit(args: &SubmitArgs, path: &Path, check: &ResultCheck) -> CliResult {
     let mut plan = args.plan();
     let file = JobFile::new(args, path, &plan)?;
     let mut inputs = file.find_inputs()?;
@@ -73,6 +74,7 @@ pub(crate) fn submit(args: &SubmitArgs, path: &Path) -> CliResult {
         return preview(plan, drafts, args.json);
     }
     let run = plan.start()?;
+    jobs.stats.batches.iter().for_each(|batch| check.remember_discards(batch.as_str()));
     let total = jobs.stats.total;
     let bar = jobs.bar.clone();
     let watch = SubmitMonitor::start(
@@ -81,7 +83,7 @@ pub(crate) fn submit(args: &SubmitArgs, path: &Path) -> CliResult {
         &bar,
     )?;
     let uses = run.plan.uses.clone();
-    let collect = |accepted: &_| args.wait.map(|wait| wait_for(args, wait, total, &bar, &uses, accepted));
+    let collect = |accepted: &_| args.wait.map(|wait| wait_for(args, wait, total, &bar, &uses, accepted, check));
     let (summary, results) = run.submit_all(&mut jobs, &|progress| watch.update(progress), collect)?;
     jobs.finish(summary, results, &watch)
 }
@@ -219,7 +221,7 @@ impl<'a> JobFile<'a> {
             eprintln!("note: there are no jobs in {}", path.display());
         }
         if let Some(input) = misplaced {
-            eprintln!("warning: {}", mutirao_batch::unsent::flattened_input_note(&input));
+            eprintln!("warning: {}", mutirao_batch::hints::flattened_input_note(&input));
         }
         let (text, digest) = text.finish().map_err(read_error)?;
         let bar = progress_bar(stats.total);
@@ -394,6 +396,7 @@ fn wait_for(
     bar: &ProgressBar,
     uses: &BatchUses,
     accepted: &SpillQueue<FileJobInfo>,
+    check: &ResultCheck,
 ) -> CollectResult {
     let until = wait.0.map(|wait| Instant::now() + wait);
     let mut last_report = Instant::now();
@@ -403,6 +406,7 @@ fn wait_for(
         accepted,
         PipelinedRequests::long_polling(&args.to.open(), show),
         until,
+        check,
         &mut |jobs, counts| {
             jobs.iter().for_each(|job| uses.on_collected(job));
             for job in jobs.iter().filter(|job| job.result.is_some_and(is_truncated)) {

@@ -9,6 +9,7 @@ pub(super) mod job_args;
 pub(super) mod job_file;
 mod one_job;
 pub(super) mod outputs;
+pub(super) mod outside;
 pub(super) mod progress;
 pub(crate) mod project;
 pub(super) mod table_args;
@@ -25,6 +26,7 @@ use mutirao_client::engine::command::CommandOptions;
 use mutirao_client::engine::piped_input::has_piped_input;
 use mutirao_client::engine::{BatchPlan, DefaultBash, PlanSettings, new_key};
 use mutirao_client::files::is_dash;
+use mutirao_client::outside::JobOrigin;
 use mutirao_files::attached::WHOLE_DIRECTORY;
 use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSpec;
@@ -35,12 +37,14 @@ use crate::cli::make;
 use crate::cli::node_args::ToArgs;
 use files::SubmitFileArgs;
 use job_args::{JobSettings, check_patterns};
+use outside::{DiscardArgs, OutsideOptions};
 use work::{ServiceMethod, WaitLimit, parse_json};
 
 /// Options of `mutirao submit`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 #[command(group = clap::ArgGroup::new("repeatable").args(["file", "update", "setup"]).multiple(true))]
+#[command(mut_arg("discard", |arg| arg.help_heading("Files")))]
 #[command(mut_arg("connection_timeout", crate::cli::node_args::as_patience))]
 pub(crate) struct SubmitArgs {
     /// Service and method to run; the method defaults to `run`. Omit it to run a command after --
@@ -127,6 +131,9 @@ pub(crate) struct SubmitArgs {
 
     #[command(flatten)]
     pub(crate) files: SubmitFileArgs,
+
+    #[command(flatten)]
+    discard: DiscardArgs,
 }
 
 const EXAMPLES: &str = "\
@@ -182,16 +189,38 @@ pub(crate) fn run(mut args: SubmitArgs) -> CliResult {
     }
     args.job.find_project()?;
     args.job.complete(&mut args.files.input, &args.files.dataset).map_err(CommandError::usage)?;
+    let mut outside = OutsideOptions::new(args.job.project.get(), args.files.typed_paths(), &args.discard.discard);
     args.enter_project()?;
     check_patterns(&args.job.take).map_err(CommandError::usage)?;
     args.job.prepare_software(&args.command, &args.files.input)?;
-    match &args.file {
-        Some(file) => job_file::submit(&args, file),
-        None => one_job::submit(&args, target.as_ref()),
+    let can_repeat = args.can_repeat();
+    loop {
+        let origin = JobOrigin::here(args.job.project.get(), args.is_private(), &args.job.options());
+        let check = outside.check(&args.job, origin, can_repeat);
+        let code = match &args.file {
+            Some(file) => Some(job_file::submit(&args, file, &check)?),
+            None => one_job::submit(&args, target.as_ref(), &check)?,
+        };
+        if let Some(code) = code {
+            return Ok(code);
+        }
+        let mut added = SubmitFileArgs::default();
+        outside.prepare_round(&check, &mut args.job, added.typed_paths());
+        args.files.extend(added, args.job.project.get());
     }
 }
 
 impl SubmitArgs {
+    /// Whether the job can be submitted once more, after an answer has supplied what it has lacked.
+    fn can_repeat(&self) -> bool {
+        self.file.is_none() && self.key.is_none() && !self.cancel_on_interrupt && !self.files.reads_stdin()
+    }
+
+    /// Whether the jobs have directories of their own.
+    fn is_private(&self) -> bool {
+        self.has_private_directory() || self.command.is_empty() && self.files.needs_private_directory()
+    }
+
     /// Turns the `NAME=VALUE` words before the program into variables, as a shell does. They override `--env`.
     fn take_assignments(&mut self) {
         let is_name = |name: &str| name.starts_with(|it: char| !it.is_ascii_digit()) && name.chars().all(is_name_char);
@@ -223,7 +252,7 @@ impl SubmitArgs {
 
     fn plan(&self) -> BatchPlan {
         let reads_stdin = self.files.reads_stdin() || self.file.as_deref().is_some_and(is_dash);
-        let mut settings = PlanSettings {
+        let settings = PlanSettings {
             withholds_input: !reads_stdin && has_piped_input(),
             wait: self.time_limit(),
             default_bash: self.default_bash(),
@@ -235,7 +264,6 @@ impl SubmitArgs {
             flattened: self.files.input.clone(),
             ..self.job.settings(self.again, self.for_make || self.workdir.is_none())
         };
-        settings.unsent_files.outputs.clone_from(&self.files.output);
         self.job.plan(&self.to, settings)
     }
 

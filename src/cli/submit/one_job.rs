@@ -1,8 +1,11 @@
 //! Submits the one job of `mutirao submit`, waits for it if asked to, and prints what becomes of it.
 
+use std::io::{self, IsTerminal};
+use std::slice;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use mutirao_batch::hints::failure_note;
 use mutirao_cli_support::{CliResult, CommandError};
 use mutirao_client::advisor::{AdvisorOptions, JobAdvisor};
 use mutirao_client::ask::{AskError, NodeReply, RequestChannel};
@@ -13,6 +16,7 @@ use mutirao_client::engine::written_twice::WrittenTwice;
 use mutirao_client::engine::{BatchPlan, JobDraft, long_output_set, single};
 use mutirao_client::files::is_dash;
 use mutirao_client::job_output::{Following, OutputWriter};
+use mutirao_client::outside::ResultCheck;
 use mutirao_client::transaction::{Opened, RunFiles, SingleJob, Transaction};
 use mutirao_client::waiting::{JobWaiter, check_no_worker, rerun_note};
 use mutirao_conventions::software;
@@ -22,10 +26,11 @@ use mutirao_wire::batch::digest;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::{CommandSpec, CommandSummary};
 use mutirao_wire::shell::shell_word;
-use mutirao_wire::{Address, BatchName, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch};
+use mutirao_wire::{Address, BatchName, Body, JobAnswer, JobId, JobOutput, JobView, Json, Submit, Watch};
 
 use super::job_args::note_time_limit;
-use super::outputs::OutputSaver;
+use super::outputs::{OutputSaver, apply_check};
+use super::outside::kept_note;
 use super::progress::{collection_hint, preview};
 use super::{SubmitArgs, hints, interruption};
 use crate::cli::batch::printer::print_report;
@@ -33,7 +38,12 @@ use crate::cli::node::option_source::{command_line, time_after_wait};
 use crate::cli::output::command_output::{self, CommandOutput, OutputStyle};
 use crate::cli::{exit, make};
 
-pub(super) fn submit(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> CliResult {
+/// Returns the exit code, or `None` if the job must be submitted again with what `check` has found it to need.
+pub(super) fn submit(
+    args: &SubmitArgs,
+    target: Option<&make::MakeTarget>,
+    check: &ResultCheck,
+) -> CliResult<Option<u8>> {
     let submit = args.submit().map_err(CommandError::usage)?;
     args.check_redirection()?;
     if args.detach && args.files.output.iter().any(|path| is_dash(path)) {
@@ -65,11 +75,11 @@ pub(super) fn submit(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Cl
     let mut draft = draft(args, submit, &plan, &transaction, job)?;
     let transaction = &transaction.begin_single(&plan, job, &mut draft)?;
     if args.dry_run {
-        return preview(plan, [Ok(draft)], args.json);
+        return preview(plan, [Ok(draft)], args.json).map(Some);
     }
     let report = || batch.as_ref().map_or(exit::OK, |batch| print_report(transaction.report(batch)));
     if draft.done_by.is_some() {
-        return Ok(report());
+        return Ok(Some(report()));
     }
     let uses = plan.uses.clone();
     let mut master = transaction.prepare_single(plan, job, &mut draft)?;
@@ -80,7 +90,11 @@ pub(super) fn submit(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Cl
     };
     let mut printed = OutputWriter::to_standard_streams(following);
     handle_interrupts(args, &draft, &master, target)?;
-    let outcome = send(args, &draft, &|id| transaction.on_single_accepted(id, job), &mut master, &mut printed);
+    let on_accepted = |id: &JobId| {
+        transaction.on_single_accepted(id, job);
+        check.remember_discards(batch.as_ref().map_or(id.as_str(), |batch| batch.as_str()));
+    };
+    let mut outcome = send(args, &draft, &on_accepted, check, &mut master, &mut printed);
     interruption::yield_to_signal_thread();
     if args.time_limit().is_some() && CommandSummary::of(&draft.submit.params).specifies_dir {
         mutirao_client::engine::terminal::refresh_project();
@@ -97,6 +111,19 @@ pub(super) fn submit(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Cl
     {
         eprintln!("{note}");
     }
+    let refusal = if args.time_limit().is_some() { apply_check(check, &master, &mut outcome) } else { None };
+    let ended = outcome.as_ref().ok().and_then(job_of).cloned();
+    // A file or a pipe would get the output of both jobs.
+    if let Some(view) = ended.as_ref().filter(|view| check.is_repeated(&view.job_id))
+        && (!printed.has_stdout() || io::stdout().is_terminal())
+    {
+        transaction.abandon_single();
+        batch.iter().try_for_each(|batch| ResultCheck::withdraw(&master, batch, slice::from_ref(&view.job_id)))?;
+        return Ok(None);
+    }
+    if let Some(view) = ended.as_ref().filter(|view| check.is_withheld(&view.job_id)) {
+        transaction.withhold(&view.job_id);
+    }
     let saving = OutputSaver { transaction, job };
     let hint = batch.as_ref().zip(outcome.as_ref().ok()).and_then(|(batch, reply)| hint(args, &saving, batch, reply));
     let rest = |outcome, streamed| format_result(args, outcome, streamed);
@@ -104,6 +131,12 @@ pub(super) fn submit(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Cl
         Some(_) => saving.finish(&master, outcome, args.json, printed.has_output(), rest),
         None => rest(outcome, false),
     };
+    let mut shown = shown.refused(refusal);
+    if let Some(view) = &ended {
+        let options = args.files.output_options();
+        let options = if args.merges() { "" } else { &options };
+        shown.err += &kept_note(check, &format!("job show {}{options}", view.job_id));
+    }
     let code = shown.with_errors(errors).print();
     let merged = report();
     hint.iter().for_each(|hint| eprintln!("{hint}"));
@@ -115,7 +148,7 @@ pub(super) fn submit(args: &SubmitArgs, target: Option<&make::MakeTarget>) -> Cl
     {
         return Err(why.into());
     }
-    Ok(if code == exit::OK { merged } else { code })
+    Ok(Some(if code == exit::OK { merged } else { code }))
 }
 
 /// Says how to get the files of a job that this command does not save.
@@ -156,9 +189,13 @@ fn handle_interrupts(
     Ok(())
 }
 
-fn result_of(reply: &NodeReply) -> Option<&Json> {
+fn job_of(reply: &NodeReply) -> Option<&JobView> {
     let Body::JobAnswer(answer) = &reply.message.body else { return None };
-    answer.job.result.as_ref()
+    Some(&answer.job)
+}
+
+fn result_of(reply: &NodeReply) -> Option<&Json> {
+    job_of(reply)?.result.as_ref()
 }
 
 fn warn_of_mistakes(args: &SubmitArgs) {
@@ -270,6 +307,7 @@ fn send(
     args: &SubmitArgs,
     draft: &JobDraft,
     record_accepted: &dyn Fn(&JobId),
+    check: &ResultCheck,
     master: &mut Connection,
     printed: &mut OutputWriter,
 ) -> Result<NodeReply, AskError> {
@@ -295,6 +333,7 @@ fn send(
         })
     };
     let mut advisors = Vec::new();
+    let mut watches = Vec::new();
     let mut on_accepted = |id: &JobId, master: &Address| {
         if args.for_make {
             return;
@@ -304,6 +343,7 @@ fn send(
         record_accepted(id);
         note_limit(&mut args.to.open_at(master), id);
         advisors.extend(advise(&args.to.open_at(master), id));
+        watches.push(check.watch(args.to.open_at(master), id.clone()));
     };
     let mut print = |output: &JobOutput| printed.write(output);
     let mut pause = sleep;
@@ -332,12 +372,10 @@ fn format_result(args: &SubmitArgs, outcome: Result<NodeReply, AskError>, stream
     if args.time_limit().is_some() {
         let mut shown = command_output::job(&answer, &line, style, args.is_shell(), streamed);
         if args.is_shell() && shown.code != exit::OK {
-            let moved = args.submit().map(|submit| args.files.flattened_inputs(&submit.params)).unwrap_or_default();
-            let note = mutirao_batch::unsent::unsent_note(
+            let note = failure_note(
                 answer.job.result.as_ref(),
                 answer.job.reason.as_deref(),
-                &moved,
-                args.job.project.get(),
+                args.job.project.get().is_some(),
             );
             shown.err.extend(note.map(|note| note + "\n"));
         }
@@ -354,7 +392,7 @@ fn format_result(args: &SubmitArgs, outcome: Result<NodeReply, AskError>, stream
 #[cfg(test)]
 mod tests {
     use mutirao_testing::scripted::{ScriptStep, ScriptedNode, redirect};
-    use mutirao_wire::{ErrorAnswer, ErrorCode, JobStatus, JobTask, JobView};
+    use mutirao_wire::{ErrorAnswer, ErrorCode, JobStatus, JobTask};
 
     use super::*;
     use crate::cli::output::command_output::tests::job;

@@ -12,12 +12,28 @@ use mutirao_client::engine::saving::{copy_result, copy_stream, left_behind_messa
 use mutirao_client::engine::terminal::TerminalWarnings;
 use mutirao_client::files::is_dash;
 use mutirao_client::files::outputs::JobOutputs;
+use mutirao_client::outside::ResultCheck;
 use mutirao_client::transaction::{SingleJob, Transaction};
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, RESULT_IN_FILE};
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Body, Stream};
 
-use crate::cli::output::command_output::CommandOutput;
+use crate::cli::output::command_output::{CommandOutput, OutputStyle, status_line};
+use crate::cli::stderr;
+
+/// Checks the result in an answer. If it is not accepted, the answer becomes that of a failed job, and this returns the
+/// job's status line.
+pub(crate) fn apply_check(
+    check: &ResultCheck,
+    master: &Connection,
+    outcome: &mut Result<NodeReply, AskError>,
+) -> Option<String> {
+    let reply = outcome.as_mut().ok()?;
+    let Body::JobAnswer(answer) = &mut reply.message.body else { return None };
+    let line = check.apply(master, &mut answer.job).then(|| status_line(answer, stderr::is_terminal()))?;
+    reply.line = OutputStyle::encoded(reply.message.body.clone());
+    Some(line)
+}
 
 /// Where the files of a job go.
 pub(crate) struct OutputSaver<'a> {

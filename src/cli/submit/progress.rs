@@ -155,7 +155,11 @@ impl SubmitMonitor {
                 let file = path.as_ref().and_then(|path| File::options().write(true).open(path).ok());
                 let _: Option<io::Result<()>> = file.map(|file| file.set_modified(SystemTime::now()));
             }
-            super::interruption::exit_with(&seen.summary(", and the unfinished ones keep running"), || marks.stop());
+            if !seen.lock().is_replaced {
+                super::interruption::exit_with(&seen.summary(", and the unfinished ones keep running"), || {
+                    marks.stop()
+                });
+            }
         };
         thread::Builder::new().name("interrupt".to_owned()).spawn(await_interrupt).map_err(spawn_error)?;
         let seen = watch.clone();
@@ -171,6 +175,11 @@ impl SubmitMonitor {
         };
         thread::Builder::new().name("watch".to_owned()).spawn(report).map_err(spawn_error)?;
         Ok(watch)
+    }
+
+    /// Leaves Ctrl-C to the monitor of the command's next run.
+    pub(crate) fn hand_over(&self) {
+        self.lock().is_replaced = true;
     }
 
     /// Records the engine's progress. It is called before and after each round of requests.
@@ -222,6 +231,7 @@ struct MonitorState {
     /// When the submission stalled, and when that was last reported.
     since: Option<Instant>,
     last_report: Option<Instant>,
+    is_replaced: bool,
 }
 
 impl MonitorState {

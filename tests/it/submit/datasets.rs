@@ -77,24 +77,3 @@ fn no_job_is_ok_once_a_dataset_in_place_has_changed() {
         assert!(output.contains(part), "{output}");
     }
 }
-
-#[test]
-fn a_forgotten_file_is_named_once() {
-    let project = DatasetProject::new();
-    project.write("my notes", "");
-    for (words, line, forgotten) in [
-        ("each true ::: data/a data/b", "", None),
-        ("submit -- true @/data/a", "", None),
-        ("each --batch a --update true ::: data/a data/b", "", Some("data/a")),
-        ("each --input data true ::: data/a LINE", "my notes", Some("my notes")),
-        ("submit --input data/a -- true data/a --in=data/b", "", Some("data/b")),
-        ("submit -- sh -c LINE", "true data/*", None),
-        ("submit --checkpoint state -- sh -c LINE", "true data/*", Some("data/")),
-        ("each --batch b --update --dataset @/data true ::: data/a @/data/b /bin/sh /dev/null /tmp .", "", None),
-        ("each --output {} LINE ::: data/a", "touch {} > data/b", None),
-    ] {
-        let (_, output) = project.run(0, words, line);
-        let named = output.lines().filter_map(|line| Some(line.split_once("--input or --dataset includes them: ")?.1));
-        assert_eq!(Vec::from_iter(named), Vec::from_iter(forgotten), "{words}");
-    }
-}

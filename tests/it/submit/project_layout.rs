@@ -38,7 +38,8 @@ impl ProjectLab {
         params["project"]["root"] = root.to_str().into();
         params["project"]["dir"] = "scripts".into();
         let mut submit = command(["submit", "shell.run", &params.to_string(), "--attempts", "1", "--input", "."]);
-        submit.arg("--output-dir").arg(self.path("out")).current_dir(self.path("my study"));
+        // The commands write beside their projects, which are not where the client is.
+        submit.args(["--discard", "/", "--output-dir"]).arg(self.path("out")).current_dir(self.path("my study"));
         submit.env("NODE_TO", self.master.address()).env("XDG_STATE_HOME", self.path("state"));
         submit
     }

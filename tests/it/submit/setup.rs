@@ -144,7 +144,7 @@ fn a_job_gets_real_files_and_nothing_of_another_job() {
         let line = format!("test ! -e source && echo {{}} >> {file} && xargs < {file}");
         let mut each = project.command(
             &master,
-            "each -k --batch b --input source --input {}",
+            "each -k --batch b --input source --input {} --discard source",
             setup,
             &[&line, ":::", "a", "b", "c"],
         );

@@ -12,8 +12,8 @@ use mutirao_wire::text::one_line;
 use mutirao_wire::{BatchName, JobId, JobStatus, Json, quote};
 
 use super::FinishedJob;
+use crate::hints::failure_note;
 use crate::table::inputs_in;
-use crate::unsent::unsent_note;
 
 /// The maximum number of distinct failures that are grouped. Any others are reported job by job.
 const MAX_GROUPS: usize = 32;
@@ -50,8 +50,8 @@ pub struct FailureLog {
     pub setup_failures: usize,
     /// Why the last job with a missing directory or environment could not start.
     last_start_failure: Option<String>,
-    /// A hint about a file that a failed job could not find.
-    pub unsent_note: Option<String>,
+    /// A hint about what a failed job has lacked.
+    pub note: Option<String>,
     /// The project in which the jobs run, if any.
     pub project: Option<Project>,
     remedy: Remedy,
@@ -95,8 +95,7 @@ impl FailureLog {
     pub fn record(&mut self, job: &FinishedJob<'_>, is_repeated: bool) -> bool {
         let is_new = job.cause == Cause::SetupFailed || self.add_to_group(job);
         if !is_repeated {
-            self.unsent_note =
-                self.unsent_note.take().or_else(|| unsent_note(job.result, job.reason, &[], self.project.as_ref()));
+            self.note = self.note.take().or_else(|| failure_note(job.result, job.reason, self.project.is_some()));
             self.remedy = self.remedy.max(match (job.cause, job.status) {
                 (Cause::NoDirectory, _) => Remedy::SendDirectory,
                 (Cause::NoEnvironment, _) => Remedy::None,

@@ -72,6 +72,19 @@ pub struct EachInputs {
     total: Option<u64>,
 }
 
+/// The placeholders that a command may use for some inputs.
+pub struct Placeholders {
+    origin: InputKind,
+    names: Vec<String>,
+}
+
+impl Placeholders {
+    /// Parses a path template with the same placeholders as the command.
+    pub fn path(&self, text: &[u8]) -> PathTemplate {
+        PathTemplate::new(text, self.origin, &self.names)
+    }
+}
+
 impl EachInputs {
     fn new(
         command: CommandText<'_>,
@@ -209,9 +222,8 @@ impl EachInputs {
         self.total
     }
 
-    /// Parses a path template with the same placeholders as the command.
-    pub fn path(&self, text: &[u8]) -> PathTemplate {
-        PathTemplate::new(text, self.origin, &self.names)
+    pub fn placeholders(&self) -> Placeholders {
+        Placeholders { origin: self.origin, names: self.names.clone() }
     }
 
     fn input(&mut self, values: InputValues) -> Result<EachInput, String> {

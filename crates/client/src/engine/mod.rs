@@ -20,7 +20,6 @@
 //!   changed_outputs  keeps a job if only its `--output` has changed
 //!   default_bash     matches a job in bash with the same one in `sh`
 //!   scripts          the paths at which a script expects its inputs
-//!   unsent_files     files that a command refers to, but that are not sent
 //!   terminal         what a command needs from the user's environment
 //!   piped_input      whether standard input has data that the jobs do not get
 //!   stream           submits many jobs at once;  submitter: sends each exactly once, even on failover
@@ -66,7 +65,6 @@ pub mod spill_map;
 mod stream;
 pub mod submitter;
 pub mod terminal;
-mod unsent_files;
 mod variables;
 pub mod written_twice;
 
@@ -97,10 +95,6 @@ pub enum EngineEvent<'a> {
     Answer(&'a str),
     /// The run's progress record cannot be written.
     RecordFailed(io::Error),
-    /// A job's command refers to these local files, which are neither inputs nor datasets.
-    UnsentFiles(&'a [String]),
-    /// The same, for a job that gets its project.
-    LeftOutOfProject(&'a [String]),
     /// The batch already contains jobs from another run.
     AddsToBatch(&'a BatchName),
     /// The batch cannot be marked as open.
@@ -130,18 +124,6 @@ impl fmt::Display for EngineEvent<'_> {
             EngineEvent::RecordFailed(why) => {
                 write!(f, "note: cannot record progress, so after an interruption all jobs would be sent again: {why}")
             }
-            EngineEvent::UnsentFiles(paths) => write!(
-                f,
-                "note: these files are named in the command, but neither sent nor checked for changes unless \
-                 --project, --input or --dataset includes them: {}",
-                mutirao_wire::text::printable(&paths.join(", "))
-            ),
-            EngineEvent::LeftOutOfProject(paths) => write!(
-                f,
-                "note: these files are named in the command, but are outside the project or left out of it, so they \
-                 are sent and checked for changes only with --input or --dataset: {}",
-                mutirao_wire::text::printable(&paths.join(", "))
-            ),
             EngineEvent::AddsToBatch(batch) => write!(
                 f,
                 "note: batch `{batch}` already has jobs, and this command adds to them; --update would replace them"

@@ -63,8 +63,6 @@ pub struct PlanSettings {
     pub default_bash: super::DefaultBash,
     /// Whether this process has [piped input](super::piped_input) that it neither reads nor sends.
     pub withholds_input: bool,
-    /// Detects local files that the jobs refer to but do not receive.
-    pub unsent_files: super::unsent_files::UnsentFileCheck,
     /// Describes the user's shell environment to the workers. `None` for library callers.
     pub survey: Option<TerminalSurvey>,
     /// The terminal's variables, which commands get. Their [options](super::command::CommandOptions) must have them too.

@@ -16,6 +16,7 @@ use super::pipeline::{SubmitOutcome, WINDOW};
 use super::spill_map::AcceptedJobs;
 use crate::ask::{AskError, encode_line, refusal};
 use crate::connection::{ConnectionError, LIVENESS_INTERVAL};
+use crate::outside::{ResultCheck, RunningJobs};
 use crate::question::question;
 use crate::stalls::stuck_job_note;
 use crate::waiting::status_query;
@@ -129,11 +130,13 @@ pub enum ResultsError {
 }
 
 /// Collects the results of these jobs until all have finished and the source is exhausted, or until the deadline. It
-/// waits for unavailable masters, and takes only a bounded number of jobs from the source at a time.
+/// waits for unavailable masters, and takes only a bounded number of jobs from the source at a time. A job whose result
+/// `check` does not accept is reported as failed.
 pub fn collect_results<T>(
     jobs: &dyn AcceptedJobs<T>,
     mut exchange: PipelinedRequests,
     until: Option<Instant>,
+    check: &ResultCheck,
     print: &mut OutcomeHandler<'_, T>,
 ) -> Result<OutcomeCounts, ResultsError> {
     let mut pending = BTreeMap::<usize, (JobId, T)>::new();
@@ -148,6 +151,7 @@ pub fn collect_results<T>(
     let mut differences = super::terminal::TerminalWarnings::default();
     let mut reported_down = Vec::new();
     let mut stalls = StallReporter { since: Instant::now(), unblocked: None, reported: None };
+    let mut running = RunningJobs::new(check);
     loop {
         let capacity = (WINDOW + held.len().min(MAX_HELD)).saturating_sub(pending.len());
         for _ in 0..if capacity < REFILL_THRESHOLD { 0 } else { capacity } {
@@ -165,11 +169,19 @@ pub fn collect_results<T>(
             let body = status_query(JobRef::Id(pending[&job].0.clone()), wait);
             encode_line(&Message { id: RequestId::new(job.to_string()), body })
         };
-        let answers =
+        let mut answers =
             exchange.poll(&request, &|id| id.as_str().parse().ok().filter(|job| pending.contains_key(job)))?;
         match pending.values().next() {
             Some((oldest, _)) if answers.is_empty() && !exchange.is_unavailable => stalls.explain(&exchange, oldest),
             _ => stalls.since = Instant::now(),
+        }
+        for (_, body, _) in &mut answers {
+            if let Body::JobAnswer(answer) = body {
+                check.apply(&exchange.client, &mut answer.job);
+            }
+        }
+        if let (Some((oldest, _)), false) = (pending.values().next(), exchange.is_unavailable) {
+            running.look(&exchange.client, oldest, |job| pending.values().any(|(id, _)| id == job));
         }
         let timed_out = until.is_some_and(|until| until <= Instant::now());
         let mut outcomes = Vec::new();
@@ -347,7 +359,7 @@ mod tests {
             Ok(())
         };
         let exchange = PipelinedRequests::long_polling(&Connection::new(master, Duration::from_secs(20)), |_| {});
-        let counts = collect_results(&jobs, exchange, None, &mut print).unwrap();
+        let counts = collect_results(&jobs, exchange, None, &ResultCheck::default(), &mut print).unwrap();
         assert_eq!(counts, OutcomeCounts { ok: 4, failed: 1, cancelled: 0, unfinished: 0 });
         lines.sort_unstable();
         assert_eq!(

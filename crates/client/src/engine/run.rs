@@ -467,13 +467,6 @@ impl BatchRun {
             self.update.iter_mut().for_each(|update| update.comparison.keep(&job, draft.options.position()));
             return Ok(Some(job));
         }
-        let shared = self.sharing.as_ref().map(|(sharing, _)| &sharing.shared).or(self.plan.shared.as_ref());
-        let is_update = self.plan.is_update();
-        let unsent = self.plan.settings.unsent_files.find(draft, spec, shared, is_update);
-        if !unsent.is_empty() {
-            let event = if spec.project.is_some() { EngineEvent::LeftOutOfProject } else { EngineEvent::UnsentFiles };
-            (self.plan.show)(event(&unsent));
-        }
         if self.stores_identities { self.find_earlier_job(draft, spec, selection) } else { Ok(None) }
     }
 

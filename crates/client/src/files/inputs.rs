@@ -299,15 +299,6 @@ impl InputFiles {
         }
     }
 
-    /// Whether this file or directory is sent, under its path or under another one.
-    pub(crate) fn covers(&self, path: &Path) -> bool {
-        let tree = &self.scan.tree;
-        let last = TreePath::default().child(path.file_name().unwrap_or_default());
-        TreePath::from_path(path).is_some_and(|name| tree.resolve(&name).is_some())
-            || tree.get(&last).is_some_and(TreeNode::is_directory)
-            || self.has(path)
-    }
-
     /// Whether this local file is among the inputs.
     pub fn has(&self, path: &Path) -> bool {
         let Some(stamp) = FileStamp::at(path).ok().filter(|stamp| stamp.kind.is_file()) else {

@@ -9,8 +9,9 @@ use std::{env, fs};
 
 use mutirao_conventions::outside_paths::{PathKind, is_random_name, is_temporary_directory, kind_of, temporary_entry};
 use mutirao_conventions::variables::is_listed;
+use mutirao_files::TreePath;
 use mutirao_files::project::{is_cache, is_environment};
-use mutirao_files::scan::{Privacy, Withheld};
+use mutirao_files::scan::{IGNORE_FILE, PathPatterns, has_credential_name};
 use mutirao_os::fingerprints::directory_id;
 use mutirao_os::observed::{current_version, names_in};
 use mutirao_wire::observation::{
@@ -53,7 +54,9 @@ impl UserDisk {
     /// the list also has what may only explain a failure, such as caches. The report of a running job is judged without.
     pub fn judge(&self, observation: &Observation, has_failed: bool) -> Vec<Need> {
         let trial = Trial { disk: self, observation, has_failed };
-        let inside = observation.inside.iter().filter_map(|(name, used)| trial.inside(&unescape_path(name), used));
+        let missed = observation.inside.iter().filter(|(_, used)| used.is_missed() && !used.is_output());
+        let inside =
+            missed.filter_map(|(name, _)| Some(Need { is_relative: true, ..trial.inside(&unescape_path(name))? }));
         let outside = observation.outside.iter().filter_map(|(path, used)| trial.outside(&unescape_path(path), used));
         let mut needs = Vec::from_iter(BTreeSet::from_iter(inside.chain(outside)));
         needs.dedup_by(|inner, outer| inner.kind == outer.kind && inner.path.starts_with(&outer.path));
@@ -107,16 +110,22 @@ impl UserDisk {
     fn input(&self, path: &Path, may_widen: bool) -> Need {
         let real = canonical(path);
         let is_dir = real.is_dir();
-        let is_secret = self.kind_of(&real) == PathKind::Credential
-            || real.parent().is_some_and(|dir| Privacy::new(dir).reasons(&real).contains(&Withheld::Credential));
+        // No file is opened on the word of a worker, so only names count.
+        let is_secret = self.kind_of(&real) == PathKind::Credential || has_credential_name(self.own_part(&real));
         if is_secret || is_dir && self.is_broad(&real) {
-            return Need { kind: NeedKind::Withheld, path: path.to_owned() };
+            return Need::new(NeedKind::Withheld, path);
         }
         let mut wide = self.widened(path, is_dir);
         if !may_widen || self.is_broad(&canonical(&wide)) {
             wide = path.to_owned();
         }
-        Need { kind: NeedKind::Input, path: wide }
+        Need::new(NeedKind::Input, &wide)
+    }
+
+    fn output(&self, path: &Path) -> Need {
+        let real = canonical(path);
+        let is_offered = !self.is_broad(&real) && self.kind_of(&real) != PathKind::Credential;
+        Need::new(if is_offered { NeedKind::Output } else { NeedKind::Withheld }, path)
     }
 }
 
@@ -131,47 +140,56 @@ struct Trial<'a> {
 struct Counterpart<'a> {
     seen: &'a Path,
     own: PathBuf,
+    /// Whether the job has reached it by `..`.
+    is_relative: bool,
 }
 
 impl Trial<'_> {
-    /// Judges a path in the job's directory. The user has chosen what is sent, so a listing there is never a miss.
-    fn inside(&self, name: &Path, used: &PathUse) -> Option<Need> {
+    /// Judges a path that the job has missed in its directory. The user has chosen what is sent, so a listing there is never a miss.
+    fn inside(&self, name: &Path) -> Option<Need> {
         let disk = self.disk;
         let path = disk.root.join(name);
-        if !is_plain(&path) || name.has_root() || !used.is_missed() || used.is_output() || !path.exists() {
+        if !is_plain(&path) || name.has_root() || !path.exists() {
             return None;
         }
-        let is_excluded = || Privacy::new(&disk.root).reasons(name).contains(&Withheld::Excluded);
+        let is_excluded = || path.ancestors().skip(1).take(name.iter().count()).any(|dir| is_ignored_in(dir, &path));
         let is_installed = path.ancestors().take_while(|dir| *dir != disk.root).any(is_environment);
-        if is_installed || is_cache(name) || disk.is_discarded(&path) || disk.kind_of(&path) == PathKind::History {
+        // The client sends what a database's logs hold, or refuses the database.
+        let is_log = ["-wal", "-shm", "-journal"].iter().any(|end| name.to_string_lossy().ends_with(end));
+        if is_installed
+            || is_log
+            || is_cache(name)
+            || disk.is_discarded(&path)
+            || disk.kind_of(&path) == PathKind::History
+        {
             None
         } else if disk.kind_of(&path) == PathKind::Credential {
-            self.has_failed.then_some(Need { kind: NeedKind::Credential, path })
+            self.has_failed.then_some(Need::new(NeedKind::Credential, &path))
         } else if disk.is_project {
-            // Any other file has appeared since the job was submitted, or is an earlier output of its batch.
-            is_excluded().then(|| disk.input(&path, false))
+            // Any other file was left out by the command, has appeared since, or is an earlier output of the batch.
+            (self.has_failed || is_excluded()).then(|| disk.input(&path, false))
         } else {
             Some(disk.input(&path, true))
         }
     }
 
     fn outside(&self, seen: &Path, used: &PathUse) -> Option<Need> {
-        let Surroundings { sent, returned, .. } = &self.observation.surroundings;
-        let is_below = |tops: &[String]| tops.iter().any(|top| seen.starts_with(unescape_path(top)));
-        if !is_plain(seen) || is_below(returned) {
+        if !is_plain(seen) {
             return None;
         }
+        let Surroundings { returned, .. } = &self.observation.surroundings;
         let mut all = self.counterparts(seen);
         if all.iter().any(|path| self.disk.is_discarded(&path.own)) {
             return None;
         }
         if used.is_output()
+            && !returned.iter().any(|top| seen.starts_with(unescape_path(top)))
             && let Some(need) = self.stranded(&all, used)
         {
             return Some(need);
         }
-        all.retain(|path| !is_below(sent) && self.differs(path, used) && !self.is_shared(path, used));
-        all.iter().find_map(|path| self.missed(&path.own, used))
+        all.retain(|path| self.differs(path, used) && !self.is_shared(path, used));
+        all.iter().find_map(|path| Some(Need { is_relative: path.is_relative, ..self.missed(&path.own, used)? }))
     }
 
     /// The user's paths that the job may have meant, the likeliest first. Only the kernel has seen whether it has reached
@@ -180,7 +198,7 @@ impl Trial<'_> {
         let Surroundings { root, home, .. } = &self.observation.surroundings;
         let [root, home] = [root, home].map(|path| path.as_deref().map(unescape_path));
         let moved = |(from, to): (&Path, &Path)| Some(to.iter().chain(seen.strip_prefix(from).ok()?).collect());
-        let mut all: Vec<PathBuf> = Vec::new();
+        let mut all: Vec<(PathBuf, bool)> = Vec::new();
         let mut above = None;
         if let Some(root) = root.as_ref().filter(|root| **root != self.disk.root) {
             let levels = root.ancestors().zip(self.disk.root.ancestors()).take(1 + MAX_LEVELS_UP).enumerate();
@@ -188,16 +206,20 @@ impl Trial<'_> {
             let mut levels = levels.filter(|(_, (dir, _))| is_workers(dir) && dir.parent().is_some());
             above = levels.find_map(|(level, dirs)| Some((level, moved(dirs)?)));
         }
-        all.extend(above.take_if(|(level, _)| *level <= 1).map(|(_, path)| path));
-        all.extend(home.as_deref().zip(self.disk.home.as_deref()).and_then(moved));
-        all.push(seen.to_owned());
-        all.extend(above.map(|(_, path)| path));
+        all.extend(above.take_if(|(level, _)| *level <= 1).map(|(_, path)| (path, true)));
+        // A worker's home that holds the user's is only a directory above it.
+        let homes = home.as_deref().zip(self.disk.home.as_deref()).filter(|(theirs, own)| !own.starts_with(theirs));
+        all.extend(homes.and_then(moved).map(|path| (path, false)));
+        // Where the project is not at its own path, only `..` reaches what is beside it.
+        let is_beside = self.disk.root.parent().is_some_and(|dir| seen.starts_with(dir)) && !self.disk.is_hidden(seen);
+        all.push((seen.to_owned(), is_beside && root.is_some_and(|root| root != self.disk.root)));
+        all.extend(above.map(|(_, path)| (path, true)));
         all.dedup();
-        all.into_iter().map(|own| Counterpart { seen, own }).collect()
+        all.into_iter().map(|(own, is_relative)| Counterpart { seen, own, is_relative }).collect()
     }
 
     /// Whether the job has used the user's very file or directory.
-    fn is_shared(&self, Counterpart { seen, own }: &Counterpart<'_>, used: &PathUse) -> bool {
+    fn is_shared(&self, Counterpart { seen, own, .. }: &Counterpart<'_>, used: &PathUse) -> bool {
         let directories = &self.observation.surroundings.directories;
         let mut levels = seen.ancestors().zip(own.ancestors());
         let nearest = levels.find_map(|(seen, own)| Some((*directories.get(&escape_path(seen))?, own)));
@@ -242,22 +264,23 @@ impl Trial<'_> {
     fn missed(&self, path: &Path, used: &PathUse) -> Option<Need> {
         let disk = self.disk;
         let is_destination = path.is_dir() && (used.destination || is_empty(path));
+        let is_installed = || path.ancestors().any(|dir| dir.ends_with("shims") || is_environment(dir));
         match disk.kind_of(path) {
-            PathKind::Other if is_destination && !disk.is_hidden(path) => {
-                Some(Need { kind: NeedKind::Output, path: path.to_owned() })
-            }
+            // One file of an environment is of no use, and the job's own error names `--software`.
+            _ if self.has_failed && is_installed() => None,
+            PathKind::Other if is_destination && !disk.is_hidden(path) => Some(disk.output(path)),
             PathKind::Other | PathKind::Cache if used.destination => None,
             PathKind::Other => Some(disk.input(path, true)),
             PathKind::Settings => Some(disk.input(path, false)),
             PathKind::Cache if self.has_failed => Some(disk.input(path, true)),
-            PathKind::Credential if self.has_failed => Some(Need { kind: NeedKind::Credential, path: path.to_owned() }),
+            PathKind::Credential if self.has_failed => Some(Need::new(NeedKind::Credential, path)),
             _ => None,
         }
     }
 
     fn stranded(&self, all: &[Counterpart<'_>], used: &PathUse) -> Option<Need> {
         let disk = self.disk;
-        let Counterpart { seen, own } = all.first()?;
+        let Counterpart { seen, own, is_relative } = all.first()?;
         let is_dir = used.after == Some(Version::Directory);
         let matters = match disk.kind_of(own) {
             PathKind::Other if is_dir => !disk.is_hidden(own) && !own.is_dir(),
@@ -275,7 +298,7 @@ impl Trial<'_> {
         if !matters || self.is_temporary(seen, own) || self.is_shared(&all[0], used) {
             return None;
         }
-        Some(Need { kind: NeedKind::Output, path: disk.widened(own, is_dir) })
+        Some(Need { is_relative: *is_relative, ..disk.output(&disk.widened(own, is_dir)) })
     }
 
     fn is_temporary(&self, seen: &Path, own: &Path) -> bool {
@@ -298,6 +321,14 @@ fn is_tools_own(entry: &Path, root: &Path) -> bool {
 /// Whether a path is absolute, and has no way to lead elsewhere than it seems to.
 fn is_plain(path: &Path) -> bool {
     path.is_absolute() && path.components().all(|part| part != Component::ParentDir) && !path.starts_with("/proc")
+}
+
+/// Whether the ignore file in `dir` lists a path below it.
+fn is_ignored_in(dir: &Path, path: &Path) -> bool {
+    let Ok(text) = fs::read_to_string(dir.join(IGNORE_FILE)) else { return false };
+    let patterns = PathPatterns::new(&Vec::from_iter(text.lines().map(str::to_owned)));
+    let name = path.strip_prefix(dir).ok().and_then(TreePath::from_path);
+    patterns.ok().zip(name).is_none_or(|(patterns, name)| patterns.matches(&name, path.is_dir()))
 }
 
 fn is_empty(dir: &Path) -> bool {

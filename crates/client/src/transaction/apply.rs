@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
+use mutirao_os::locked;
 use mutirao_wire::JobId;
 
 use super::Transaction;
@@ -22,6 +23,11 @@ impl Transaction {
     /// Whether the user has given a destination for files of this job.
     pub fn wants(&self, job: &CollectedJob<'_, JobDescription>) -> bool {
         self.folder_dir_of(job.id).is_some() || self.merges() || !job.info.outputs.is_empty()
+    }
+
+    /// Leaves the changes of a job whose result was refused to a later command.
+    pub fn withhold(&self, job: &JobId) {
+        locked(&self.withheld).insert(job.clone());
     }
 
     /// The directory in which this job gets a folder.
@@ -60,6 +66,10 @@ impl Transaction {
             Some(_) => self.pending_of(job.id).and_then(|pending| pending.merge.as_ref()),
             None => self.merges.first(),
         };
+        if locked(&self.withheld).contains(job.id) {
+            merge.inspect(|merge| merge.postpone(job.id));
+            return Ok(false);
+        }
         let save = || {
             EditTracker::record(self.edits.iter().map(Arc::as_ref), job, saved, || {
                 // The named outputs of a failed job must not replace good files.

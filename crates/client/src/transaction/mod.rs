@@ -25,11 +25,11 @@ mod single;
 #[cfg(all(test, unix))]
 mod tests;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::iter;
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 pub(crate) use calls::Snapshot;
 pub use jobs::{Decision, JobFiles, JobToRun};
@@ -108,6 +108,8 @@ pub struct Transaction<Stage = Begun> {
     expects_files: bool,
     /// What is left to save of each job, if earlier commands have submitted them.
     pending: Option<Arc<HashMap<JobId, PendingJob>>>,
+    /// The jobs of which nothing is merged, unlike of other failed ones.
+    withheld: Arc<Mutex<HashSet<JobId>>>,
     stage: PhantomData<Stage>,
 }
 
@@ -118,6 +120,8 @@ pub struct RunEnd {
     pub is_finished: bool,
     /// Whether every input has got its job, and the outputs of all have arrived.
     pub is_complete: bool,
+    /// Whether `--discard` would deliver a result that was refused.
+    pub has_refusals: bool,
 }
 
 impl<Stage> Transaction<Stage> {
@@ -160,7 +164,8 @@ impl Transaction {
 
     /// Ends a run whose jobs were all accepted. `record` is its progress, which stays if a later command may resume it.
     pub fn finish(&self, record: SubmissionRecord, end: RunEnd) {
-        if end.is_finished && !self.run.is_update && self.merges.iter().any(|merge| merge.has_conflicts()) {
+        let has_conflicts = end.has_refusals || self.merges.iter().any(|merge| merge.has_conflicts());
+        if end.is_finished && !self.run.is_update && has_conflicts {
             // The next command may discard the conflicting files, and then merges the same jobs again.
             record.finish_with_conflicts();
             self.edits.iter().for_each(|edits| edits.finish());

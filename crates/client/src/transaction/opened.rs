@@ -174,6 +174,7 @@ impl Transaction<Opened> {
             is_resumed,
             expects_files,
             pending,
+            withheld: Arc::default(),
             stage: PhantomData,
         })
     }

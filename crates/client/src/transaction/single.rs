@@ -141,6 +141,11 @@ impl Transaction {
         }
     }
 
+    /// Finishes the run without the job's files, because another run takes its place.
+    pub fn abandon_single(&self) {
+        self.close_records();
+    }
+
     /// Merges and saves the files of the job that has ended as `view` says, and finishes the run. Returns whether its
     /// result was saved as the one named output.
     pub fn apply_single(&self, job: &SingleJob<'_>, view: &JobView, outputs: &JobOutputs) -> io::Result<bool> {

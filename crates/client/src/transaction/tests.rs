@@ -125,7 +125,7 @@ impl Invocation {
                 return Ok(ran.join(" "));
             }
         }
-        transaction.finish(plan.record, RunEnd { is_finished: true, is_complete: true });
+        transaction.finish(plan.record, RunEnd { is_finished: true, is_complete: true, has_refusals: false });
         Ok(ran.join(" "))
     }
 }

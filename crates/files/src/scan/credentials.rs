@@ -46,7 +46,7 @@ const KNOWN_ENDINGS: &str =
 const CODE_EXTENSIONS: &str = "py pyc pyi pyx so pyd dylib c h cpp js html smk";
 
 /// Whether a file at this relative path usually holds a password, a token or a key.
-pub(super) fn has_credential_name(path: &Path) -> bool {
+pub fn has_credential_name(path: &Path) -> bool {
     let is_code = path.extension().is_some_and(|own| CODE_EXTENSIONS.split(' ').any(|extension| own == extension));
     path.iter().map(|part| part.to_string_lossy().to_lowercase()).any(|name| {
         let stem = name.trim_start_matches('.').split('.').next().unwrap_or_default();

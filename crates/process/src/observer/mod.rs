@@ -23,7 +23,7 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::SystemTime;
 
-use mutirao_primitives::observation::Observation;
+use mutirao_primitives::observation::{Observation, Surroundings};
 use serde::{Deserialize, Serialize};
 #[cfg(unix)]
 pub(crate) use system::Observer;
@@ -37,6 +37,8 @@ pub struct ObserverSpec {
     pub ignored: Vec<PathBuf>,
     /// The tree is killed before it appends to or edits a file that had changed at or after this time.
     pub guards_since: Option<SystemTime>,
+    /// What each report says about its paths. The observer adds the directories.
+    pub surroundings: Surroundings,
 }
 
 /// What the observer of a tree has found.

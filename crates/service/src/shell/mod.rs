@@ -3,6 +3,7 @@
 mod conda;
 mod datasets;
 mod denial;
+mod empty_directory;
 mod gpus;
 mod observed;
 mod outputs;
@@ -15,6 +16,7 @@ mod sandbox_dirs;
 mod slurm;
 mod start;
 mod stubs;
+mod surroundings;
 mod terminal;
 mod with_setup;
 #[cfg(unix)]
@@ -36,6 +38,7 @@ use mutirao_process::view::{self, ViewError};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::STDIN_FILE;
+use mutirao_wire::observation::{PathUse, escape_path};
 use mutirao_wire::slots::{CIRCLE_METHOD, CONFINED_METHOD, GUEST_METHOD, ISOLATED_METHOD};
 use mutirao_wire::software::ShellFeatures;
 use mutirao_wire::text::bytes_text;
@@ -185,6 +188,9 @@ impl ShellService {
             if spec.specifies_setup_or_resident() {
                 return self.run_with_setup(layout, method, spec, context);
             }
+            if let Some(outcome) = self.run_without_directory(method, spec, context) {
+                return outcome;
+            }
             let mut prepared =
                 self.prepare_in_project(build_run_command(spec, context)?, layout, method, spec, context)?;
             run(&mut prepared, layout, spec, context)
@@ -238,7 +244,9 @@ fn run(
     context: &Context,
 ) -> Result<Value, Failure> {
     context.0.check_start()?;
-    prepared.observe(layout, spec, context);
+    if prepared.empty_directory.is_none() {
+        prepared.observe(layout, spec, context);
+    }
     prepared.guard(spec, context)?;
     let outcome = datasets::with_job_datasets(context, &mut || {
         let _added = layout.map(ProjectLayout::complete).transpose()?;
@@ -282,8 +290,17 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
     if prepared.is_reported
         && let Some(mut observation) = end.observed.map(|findings| findings.observation)
     {
+        if let Some(Err(failure)) = prepared.empty_directory.as_ref().map(|it| it.translate(&mut observation, context))
+        {
+            return Err(failure);
+        }
         // The command has not opened its standard input itself.
         observed::add_input(&mut observation, stdin_path.as_deref(), context);
+        // A stub has answered in the place of each of these.
+        let missed = prepared.stubs.iter().flat_map(|stubs| stubs.started().missed);
+        observation
+            .outside
+            .extend(missed.map(|path| (escape_path(&path), PathUse { read: true, ..PathUse::default() })));
         observed::report(observation, &mut outcome, context);
     }
     outcome
@@ -470,6 +487,7 @@ fn execute(
     let tree = Arc::new(tree);
     let to_stop = Arc::clone(&tree);
     outputs.observed_tree = prepared.is_reported.then(|| Arc::downgrade(&tree));
+    outputs.empty_directory.clone_from(&prepared.empty_directory);
     outputs.context.0.set_tree(&tree);
     outputs.context.0.allow_raise(&tree);
     let to_protect = checkpoint.clone();

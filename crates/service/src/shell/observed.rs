@@ -41,7 +41,8 @@ impl PreparedCommand {
         let own = software.into_iter().chain(stubs).chain(scratch);
         let ignored = Vec::from_iter(own.filter_map(|dir| dir.canonicalize().ok()));
         let is_text = root.iter().chain(&ignored).all(|path: &PathBuf| path.to_str().is_some());
-        is_text.then_some(ObserverSpec { root, ignored, guards_since: None })
+        let surroundings = self.surroundings(root.as_deref());
+        is_text.then_some(ObserverSpec { root, ignored, guards_since: None, surroundings })
     }
 }
 

@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 use std::io;
 use std::process::ExitStatus;
-use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use base64::Engine;
@@ -20,6 +20,7 @@ use mutirao_wire::{MAX_JSON_BYTES, Stream};
 use serde_json::{Value, json};
 
 use super::denial::{self, Denial, DenialScanner, DenialWatch, HeldOutput};
+use super::empty_directory::EmptyDirectory;
 use super::signal_of;
 use crate::output::Utf8Joiner;
 use crate::spill::CapturedStream;
@@ -51,6 +52,7 @@ pub(super) struct OutputCollector<'a> {
     pub(super) differences: TerminalDifferences,
     /// The running command, if it is observed.
     pub(super) observed_tree: Option<Weak<ProcessTree>>,
+    pub(super) empty_directory: Option<Arc<EmptyDirectory>>,
     /// The outside paths that it has missed or created so far.
     noticed: Option<Observation>,
     denial: Denial,
@@ -83,6 +85,7 @@ impl<'a> OutputCollector<'a> {
             held: HeldOutput::default(),
             differences: TerminalDifferences::default(),
             observed_tree: None,
+            empty_directory: None,
             noticed: None,
             denial: Denial::default(),
             watch: None,
@@ -136,6 +139,9 @@ impl<'a> OutputCollector<'a> {
         if printed.is_none()
             && let Some(mut noticed) = self.observed_tree.as_ref().and_then(|tree| tree.upgrade()?.take_notice())
         {
+            if self.empty_directory.as_ref().is_some_and(|empty| empty.must_stop(&noticed)) {
+                self.observed_tree.iter().filter_map(Weak::upgrade).for_each(|tree| tree.stop(Duration::ZERO));
+            }
             super::observed::use_users_paths(&mut noticed, self.context);
             self.has_unreported |= self.context.attempt().is_some() && !noticed.outside.is_empty();
             self.noticed = Some(noticed);

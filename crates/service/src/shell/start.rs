@@ -18,6 +18,7 @@ use mutirao_wire::quote;
 use mutirao_wire::slots::CONFINED_METHOD;
 use mutirao_wire::terminal::{InheritedVariables, SEND_DIRECTORY, TerminalDifferences};
 
+use super::empty_directory::EmptyDirectory;
 use super::project::places::JobPlaces;
 use super::{ProgramStubs, SandboxDirs, ShellService, command_of, conda, project, slurm, terminal};
 use crate::gpus::unrequested;
@@ -50,6 +51,8 @@ pub(super) struct PreparedCommand {
     pub(super) is_reported: bool,
     /// Whether the command follows a lost attempt, and fails if the observer may have missed a change.
     pub(super) needs_whole_guard: bool,
+    /// Set if it runs in place of a directory that this worker lacks.
+    pub(super) empty_directory: Option<Arc<EmptyDirectory>>,
     /// The GPU units that are hidden from the command. `None` if something else decides which it sees.
     pub(super) hidden_cards: Option<Vec<u32>>,
     /// `None` for the worker's umask.
@@ -76,6 +79,7 @@ impl PreparedCommand {
             inherited: None,
             is_reported: false,
             needs_whole_guard: false,
+            empty_directory: None,
             hidden_cards: None,
             umask: None,
             lacks_input: false,
@@ -280,7 +284,7 @@ pub(super) fn build_command(spec: &CommandSpec) -> Result<Command, String> {
 }
 
 /// Whether a directory can be entered. Another user's home directory may exist but be inaccessible.
-fn can_enter(dir: &str) -> bool {
+pub(super) fn can_enter(dir: &str) -> bool {
     !dir.is_empty() && Path::new(dir).join(".").is_dir()
 }
 

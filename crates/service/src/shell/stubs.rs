@@ -18,7 +18,7 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
-use std::io::{self, Read, Write};
+use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
@@ -41,7 +41,7 @@ const MAX_RECORD_BYTES: u64 = 64 << 10;
 /// How long the jobs of one run share a comparison.
 const REUSE_FOR: Duration = Duration::from_secs(1);
 
-const ADVICE: &str = "install it there, or send it with --project or --software";
+const ADVICE: &str = "install it there, or send it: with --input, or with --software if it is in an environment";
 
 /// How the program that this worker has for a name differs from the terminal's.
 #[derive(Clone, Debug, PartialEq)]
@@ -115,6 +115,8 @@ pub(super) struct ProgramStubs {
 pub(super) struct StartedStubs {
     /// Why the job must fail, if it has started a program that this worker lacks.
     pub(super) missing: Option<String>,
+    /// The terminal's paths of those programs.
+    pub(super) missed: Vec<PathBuf>,
     /// The programs of which it has run another version.
     pub(super) other_versions: Vec<String>,
 }
@@ -155,15 +157,17 @@ impl ProgramStubs {
         self.dirs.iter().map(TempDir::path)
     }
 
-    /// Reads which stubs were started. Call it once, after the command has exited.
+    /// Reads which stubs were started. Call it after the command has exited.
     pub(super) fn started(&self) -> StartedStubs {
         let mut bytes = Vec::new();
         // Treat an unreadable record as empty. The stub of a missing program has exited with an error anyway.
-        let _: io::Result<_> = (&self.record).take(MAX_RECORD_BYTES).read_to_end(&mut bytes);
+        let _: io::Result<_> =
+            (&self.record).rewind().and_then(|()| (&self.record).take(MAX_RECORD_BYTES).read_to_end(&mut bytes));
         let mut started = StartedStubs::default();
         for name in BTreeSet::from_iter(String::from_utf8_lossy(&bytes).lines()) {
             match self.mismatches.get(name) {
                 Some(Mismatch::Missing(dir)) => {
+                    started.missed.push(dir.join(name));
                     let path = quote(&dir.join(name).to_string_lossy(), 200);
                     started.missing =
                         Some(format!("the worker does not have your terminal's program {path}; {ADVICE}"));

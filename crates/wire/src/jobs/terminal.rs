@@ -11,6 +11,7 @@ use std::ops::Not;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 pub use mutirao_primitives::fingerprint::{DirectoryId, MountKind, checksum};
+use mutirao_primitives::name_filter::NameFilter;
 use serde::{Deserialize, Serialize};
 
 /// The key in a command's result that holds its [`TerminalDifferences`].
@@ -85,7 +86,11 @@ pub struct TerminalSnapshot {
     /// Checksums of the files in the working directory that the command mentions.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, u16>,
-    /// Whether a worker that lacks the client's working directory may run the command in its own instead.
+    /// The entries of the client's working directory. With these, a worker that lacks it may observe the command in an
+    /// empty one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub entries: Option<NameFilter>,
+    /// Whether a worker that lacks the client's working directory may run the command in its own, unobserved.
     #[serde(skip_serializing_if = "Not::not")]
     pub runs_anywhere: bool,
     /// Whether a worker must refuse the command if it has only a copy of the client's working directory, rather than

@@ -4,14 +4,16 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::{env, fs};
 
 use mutirao_conventions::variables::is_listed;
 use mutirao_files::TreePath;
 use mutirao_os::fingerprints::{directory_id, file_version, read_script};
+use mutirao_os::observed::names_in;
 use mutirao_slurm::directives::{JOB_NAME, SbatchDirectives};
 use mutirao_wire::command::CommandSpec;
+use mutirao_wire::name_filter::{ANY_MODULE, NameFilter};
 use mutirao_wire::shell;
 use mutirao_wire::terminal::{DirectoryId, MAX_NAMES, TerminalSnapshot, checksum};
 
@@ -47,6 +49,8 @@ pub struct TerminalSurvey {
     root: Option<PathBuf>,
     run: u32,
     directory: Option<(PathBuf, Option<DirectoryId>)>,
+    /// The entries of `cwd`, once they are needed.
+    entries: OnceLock<Option<NameFilter>>,
     scripts: HashMap<PathBuf, Arc<ScriptMentions>>,
     versions: HashMap<PathBuf, Option<u16>>,
     /// The first script with `#SBATCH` lines that a job runs, and that job's command line.
@@ -91,6 +95,11 @@ impl TerminalSurvey {
             terminal.runs_anywhere = setup.is_none() && shell::ignores_directory(&line);
             if !terminal.runs_anywhere {
                 self.add_directory(&mut terminal, &dir, files);
+                // The observer does not see a command ask where it is.
+                let asks_where = ["pwd", "PWD", "getwd", "cwd", "realpath"].iter().any(|word| line.contains(word));
+                if self.refuses_copy && dir == self.cwd && terminal.files.is_empty() && !asks_where {
+                    terminal.entries.clone_from(self.entries.get_or_init(|| entries_of(&dir)));
+                }
             }
         }
         terminal
@@ -154,6 +163,21 @@ impl TerminalSurvey {
         }
         Arc::clone(self.scripts.entry(path).or_insert(Arc::new(found)))
     }
+}
+
+/// `None` if the directory cannot be listed.
+fn entries_of(dir: &Path) -> Option<NameFilter> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir).ok()? {
+        names.push(entry.ok()?.file_name().into_encoded_bytes());
+        if names.len() > MAX_LOOKUPS {
+            return Some(NameFilter::full());
+        }
+    }
+    if !names_in(dir, true).ok()?.is_empty() {
+        names.push(ANY_MODULE.to_vec());
+    }
+    Some(NameFilter::of(&names))
 }
 
 fn search(text: &str, is_shell: bool, dir: &Path) -> ScriptMentions {

@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::path::{Component, Path};
 use std::sync::{Mutex, PoisonError};
 
+use mutirao_wire::observation::OBSERVED_FIELD;
 use mutirao_wire::terminal::{DIFFERENCES, SEND_DIRECTORY, SHARED_SLURM_ID, TerminalDifferences};
 use mutirao_wire::text::one_line;
 use mutirao_wire::{JobStatus, JobView, Json, ServerId};
@@ -77,7 +78,9 @@ impl TerminalWarnings {
             let more = if self.files.len() == MAX_FILES { " and perhaps more" } else { "" };
             new.push(format!("does not have your version of {}{more}; send it with --input", files.join(", ")));
         }
-        if let Some(home) = std::env::home_dir() {
+        // An observed job that has missed a setting is refused.
+        let is_observed = job.result.as_ref().is_some_and(|result| result.member(OBSERVED_FIELD).is_some());
+        if let (Some(home), false) = (std::env::home_dir(), is_observed) {
             let mut missed = found.home_files;
             missed.retain(|path| {
                 self.home_files.len() < MAX_FILES && has_setting(&home, path) && self.home_files.insert(path.clone())

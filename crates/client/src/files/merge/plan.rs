@@ -14,7 +14,8 @@ use mutirao_files::project::{ENVIRONMENT_MARKERS, PARENT, is_cache, is_environme
 use mutirao_files::scan::{is_ignore_file, repository_directories};
 use mutirao_files::{FileEntry, Object, Tree, TreeNode, TreePath};
 use mutirao_os::{FileStamp, current_metadata, is_write_protected, state_directory, user_id};
-use mutirao_wire::observation::Observation;
+use mutirao_wire::observation::{OBSERVED_FIELD, Observation};
+use mutirao_wire::setup::ANSWER;
 
 use super::appends::{AppendCandidate, starts_with};
 use super::report::MergeDifference;
@@ -167,8 +168,16 @@ impl<'a> MergePlanner<'a> {
             }
         }
         let parent = TreePath::default().child(PARENT.as_ref());
+        // An observed command that writes to `..` succeeds only if that does not matter.
+        let result = &self.job.outputs.result;
+        let is_discarded = outputs.get(&parent).is_some()
+            && result.member(OBSERVED_FIELD).is_some()
+            && result.member(ANSWER).is_none()
+            && self.job.is_ok;
         for (name, node) in outputs.iter() {
-            if name.parent() == parent {
+            if name.is_below(&parent) && is_discarded {
+                continue;
+            } else if name.parent() == parent {
                 self.add_difference(MergeDifference::InParent, Path::new("..").join(name.last().to_path()?));
             } else if *name != parent {
                 self.plan_write(name, node, outputs)?;

@@ -13,8 +13,10 @@ use std::path::{Component, Path, PathBuf};
 use std::time::SystemTime;
 
 use mutirao_os::nanoseconds_of;
-use mutirao_os::observed::{names_in, version_at};
-use mutirao_primitives::observation::{Observation, PathUse, Version, escape_path, is_module, names_digest};
+use mutirao_os::observed::{identify_directories, names_in, version_at};
+use mutirao_primitives::observation::{
+    Observation, PathUse, Version, escape_path, is_module, names_digest, unescape_path,
+};
 
 use super::ignored::{IgnoredPaths, is_loader_probe, is_python_library, is_within};
 use super::imports::{ImportDetector, Listing};
@@ -251,6 +253,7 @@ impl Recorder {
                         if !matches!(access, Access::Test | Access::Enter | Access::Read | Access::Run | Access::Remove)
                         {
                             self.add(real.parent()?, Access::Test);
+                            self.entry(real.parent()?)?.used.destination = true;
                         }
                         break;
                     }
@@ -391,7 +394,14 @@ impl Recorder {
         let is_outside = |path: &Path| !self.is_inside(path);
         let missing = self.entries.iter().filter(|(path, it)| it.used.before.is_missing() && is_outside(path.as_ref()));
         let outside = missing.map(|(path, entry)| (escape_path(path.as_ref()), entry.used.clone())).collect();
-        Observation { outside, ..Observation::default() }
+        self.with_surroundings(Observation { outside, ..Observation::default() })
+    }
+
+    fn with_surroundings(&self, observation: Observation) -> Observation {
+        let mut observation = Observation { surroundings: self.spec.surroundings.clone(), ..observation };
+        identify_directories(&mut observation);
+        observation.surroundings.directories.retain(|dir, _| self.may_read(&unescape_path(dir)));
+        observation
     }
 
     /// Ends the report, and begins a new one, for the `next` spec if there is one.
@@ -427,6 +437,7 @@ impl Recorder {
                 };
             }
         }
+        let observation = self.with_surroundings(observation);
         let repeated_edit = self.repeated_edit.take();
         let spec = next.unwrap_or_else(|| self.spec.clone());
         *self = Recorder { has_given_up: self.has_given_up, ..Recorder::new(spec, None, self.readable.take()) };
