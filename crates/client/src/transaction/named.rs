@@ -6,10 +6,11 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use mutirao_files::attached::internal_outputs;
+use mutirao_files::attached::{internal_output, internal_outputs};
 use mutirao_files::local::with_path;
 use mutirao_files::{TreeNode, TreePath};
 use mutirao_wire::files::RESULT_FILE;
+use mutirao_wire::observation::OBSERVED_FILE;
 use mutirao_wire::{JobView, Stream};
 
 use crate::command_result::stream_tail;
@@ -45,7 +46,8 @@ impl NamedOutputs<'_> {
     pub(super) fn save_directory(&self, outputs: &JobOutputs, saved: &SavedOutputs) -> io::Result<()> {
         let Some(dir) = self.dir else { return Ok(()) };
         self.create_directories(saved)?;
-        outputs.save_all(dir, &TreePath::default(), &[], saved)
+        let report = outputs.tree().ok().and_then(|tree| internal_output(tree, &outputs.result, OBSERVED_FILE));
+        outputs.save_all(dir, &TreePath::default(), report.as_slice(), saved)
     }
 
     /// Saves the outputs of a successful job. Returns whether its result, or what it has printed, was saved in place of
