@@ -106,7 +106,8 @@ impl<'a> EachCollector<'a> {
             EachCollector {
                 args,
                 printer,
-                total, uses,
+                total,
+                uses,
                 has_files: plan.has_files(),
                 is_shared,
                 feedback,

@@ -73,6 +73,12 @@ impl PreparedCommand {
 }
 
 impl Workspace {
+    /// Whether the client learns from the command's report what that has written, and decides whether it matters.
+    fn is_judged_by_client(&self) -> bool {
+        self.command.as_ref().is_some_and(|(_, spec)| spec.resident.is_none())
+            && locked(&self.observation).as_ref().is_some_and(|report| !report.is_incomplete)
+    }
+
     /// Treats an entry as if the command had written it to `..` in the job's directory. Returns whether it could.
     pub(in crate::shell) fn move_beside(&self, entry: &Path) -> bool {
         let name = entry.file_name().unwrap_or_default();
@@ -127,7 +133,7 @@ impl Collector<'_> {
             }
         } else {
             let moved = self.destination(path).and_then(|destination| merge(entry, &destination));
-            if moved.is_err() || !is_named {
+            if moved.is_err() || !is_named && !self.workspace.is_judged_by_client() {
                 self.record_loss(path);
                 // A resident process's next job must not be blamed for it.
                 let _: io::Result<()> = remove_all(entry);
