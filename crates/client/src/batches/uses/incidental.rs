@@ -32,7 +32,7 @@ pub(super) fn is_incidental(path: &Path, used: &PathUse, now: &Version, job: &Jo
     if path.starts_with(&disk.root) && (kind == PathKind::Other || !works_in_home) {
         return false;
     }
-    let Surroundings { home, sent, returned, .. } = &job.report.surroundings;
+    let Surroundings { home, returned, .. } = &job.report.surroundings;
     let is_below = |tops: &[String]| tops.iter().any(|top| path.starts_with(unescape_path(top)));
     let is_file = matches!(used.before, Version::Stamp(..) | Version::Content(..));
     // Packages that are installed on the worker count no more than its programs do.
@@ -43,7 +43,6 @@ pub(super) fn is_incidental(path: &Path, used: &PathUse, now: &Version, job: &Jo
     match kind {
         // The master has these outputs, and they are saved again.
         _ if used.is_output() && !has_data && is_below(returned) => true,
-        _ if is_below(sent) => false,
         PathKind::Temporary | PathKind::History | PathKind::Font | PathKind::Credential => true,
         PathKind::Cache => !has_data || used.is_output() || change_time(now) <= Some(job.since),
         _ if is_scratch || is_temporary_directory(path) => true,
