@@ -5,6 +5,7 @@ use base64::prelude::BASE64_STANDARD;
 use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::RESULT_IN_FILE;
+use mutirao_wire::observation::OBSERVED_FIELD;
 use mutirao_wire::shell::{Shell, quoted_line};
 use mutirao_wire::{JobRecord, JobView, Json, Stream, is_shell, quote};
 
@@ -94,6 +95,16 @@ pub fn truncation_note(result: &Json) -> Option<String> {
 /// Whether a result has only a part of what its job has printed or returned.
 pub fn is_truncated(result: &Json) -> bool {
     result.as_str() == RESULT_IN_FILE || truncation_note(result).is_some()
+}
+
+/// A result as people see it: without the observer's report, which may be far longer than the rest.
+pub fn without_report(result: &Json) -> Json {
+    if !result.as_str().contains(OBSERVED_FIELD) {
+        return result.clone();
+    }
+    let mut fields = result.value();
+    let report = fields.as_object_mut().and_then(|fields| fields.remove(OBSERVED_FIELD));
+    report.map_or_else(|| result.clone(), |_| Json::of(&fields))
 }
 
 /// Whether a job runs `shell.run`.

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal, Write};
 
 use mutirao_cli_support::CommandError;
 use mutirao_client::ask::{AskError, job_line};
-use mutirao_client::command_result::{CommandResult, truncation_note};
+use mutirao_client::command_result::{CommandResult, truncation_note, without_report};
 use mutirao_client::question::WithLines;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, JobAnswer, JobStatus, Message, encode};
@@ -205,7 +205,7 @@ fn format_job(answer: &JobAnswer, line: &str, style: OutputStyle, shell: bool, s
             text(&ran.out).map_or_else(|bytes| shown.bytes[0] = bytes, |text| shown.out = text);
             text(&ran.err).map_or_else(|bytes| shown.bytes[1] = bytes, |text| shown.err = text);
         }
-        (None, Some(result)) => shown.out = style.value(result.as_str()) + "\n",
+        (None, Some(result)) => shown.out = style.value(without_report(result).as_str()) + "\n",
         (None, None) => {}
     }
     // Add no error line for a command that failed by itself, because it has printed its own error and its exit code is

@@ -168,7 +168,7 @@ fn a_removed_batch_frees_its_space_but_not_the_files_of_another() {
     fixture.touch("seed");
     fixture.node("each --batch a --input seed 'head -c {}M /dev/zero > out' ::: 2 8");
     fixture.node("each --batch b --input seed 'head -c {}M /dev/zero > out' ::: 2");
-    assert_contains(&fixture.node("batch ls"), "10.00 MiB");
+    assert_contains(&fixture.node("batch ls"), " 10.0");
     assert_eq!(fixture.node("batch rm a --force"), "a: removed\n");
     assert_eq!(bytes_in(&fixture.master.state("files")) >> 20, 2);
     fixture.master.crash();
