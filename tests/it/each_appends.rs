@@ -37,6 +37,8 @@ fn an_update_appends_to_a_new_file_once_and_replaces_a_file_of_one_job() {
     let update = "$M --batch u --update 'sh fit {}' :::";
     project.sh(0, &format!("echo 'echo $1 >> all' > fit; {update} x; {update} x y"));
     assert_eq!(project.sh(0, "cat all"), "x y");
+    project.sh(0, "for last in '' z z; do $M --batch w --update 'echo {} >> named' ::: x y $last; done");
+    assert_eq!(project.sh(0, "cat named"), "x y z");
     let update = "$M --batch v --update 'sh own {}' ::: x y";
     project.sh(0, &format!("for n in 1 2; do echo \"echo $n >> \\$1.out\" > own; {update}; {update}; done"));
     assert_eq!(project.sh(0, "cat x.out y.out"), "2 2");

@@ -64,6 +64,10 @@ impl ChangedPaths {
     /// A changed path on which this use of `path` depends, if there is one. An output counts too, because what a job
     /// has left there is only right for the version that it has found.
     pub fn affecting(&self, path: &str, used: &PathUse) -> Option<&str> {
+        // The job has only started a file with its part, which fits whatever others have added since.
+        if used.appended && used.before.is_missing() && !used.written && !used.is_input() {
+            return None;
+        }
         let mut above = std::iter::successors(Some(path), |path| (!path.is_empty()).then(|| split(path).0));
         let covers_all_below = match used.before {
             Version::Link(_) => true,

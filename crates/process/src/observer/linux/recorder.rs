@@ -425,7 +425,10 @@ impl Recorder {
                     used.tested |= !after.is_missing() && !used.appended;
                     used.written = false;
                     used.appended = false;
-                    if after.is_missing() && is_replaced && !used.is_input() {
+                    if after.is_missing() && is_replaced {
+                        // Listing it is only a part of removing it.
+                        used.names = None;
+                        used.modules = None;
                         temporary.insert(path.clone());
                     }
                 }

@@ -87,8 +87,13 @@ fn reading_an_own_file_is_no_use_unless_replacing_it_has_failed() {
 #[test]
 fn a_temporary_file_is_left_out_and_a_listing_is_that_before_the_jobs_changes() {
     let mut scene = Scene::new(None, None);
-    scene.write("temporary");
-    scene.rename("temporary", "new");
+    scene.call("scratch", Access::Create);
+    fs::create_dir(scene.path("scratch")).unwrap();
+    scene.write("scratch/temporary");
+    scene.rename("scratch/temporary", "new");
+    scene.list("scratch");
+    scene.call("scratch", Access::Remove);
+    fs::remove_dir(scene.path("scratch")).unwrap();
     scene.call("a.txt", Access::Remove);
     fs::remove_file(scene.path("a.txt")).unwrap();
     scene.list("");
