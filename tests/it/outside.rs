@@ -88,7 +88,8 @@ fn a_forged_report_neither_obtains_nor_overwrites_a_file_outside_the_project() {
         fs::write(home.join(name), if name == "study/a" { "sent" } else { "private" }).unwrap();
     }
     let received = Arc::new(Mutex::new(String::new()));
-    let (claimed, all) = (home.clone(), Arc::clone(&received));
+    let claimed = home.clone();
+    let all = Arc::clone(&received);
     let forge = move |params: &mutirao::Value, context: &mutirao::Context| {
         let dir = &context.files().unwrap().dir;
         let mut all = all.lock().unwrap();

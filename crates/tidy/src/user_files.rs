@@ -33,7 +33,7 @@ const CALLS: [&str; 18] = [
 ];
 
 /// The code that may change the program's own files: a path prefix, and a substring of the line.
-const OWN_FILES: [(&str, &str); 15] = [
+const OWN_FILES: [(&str, &str); 16] = [
     // These modules keep records in the state directory.
     ("crates/client/src/batches/uses/record.rs", ""),
     ("crates/client/src/engine/changes.rs", ""),
@@ -42,6 +42,7 @@ const OWN_FILES: [(&str, &str); 15] = [
     ("crates/client/src/files/merge/log.rs", ""),
     ("crates/client/src/files/uploader.rs", ""),
     ("crates/client/src/json_lines.rs", ""),
+    ("crates/client/src/outside/answers.rs", ""),
     ("src/cli/class/course/manifest.rs", "os::replace(&dir"),
     ("src/cli/submit/progress.rs", ""),
     // These modules write temporary files.
