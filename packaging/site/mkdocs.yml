@@ -153,6 +153,7 @@ nav:
           - protocol/series.md
           - protocol/setup.md
           - protocol/terminal.md
+          - protocol/observation.md
           - protocol/copies.md
           - protocol/inner-calls.md
       - Lending:

@@ -194,7 +194,10 @@ def _remedy(report: Fields, root: str) -> str:
 
 def _is_of_mkdtemp(path: str) -> bool:
     temporary = os.path.realpath(tempfile.gettempdir())
-    return is_within(path, temporary) and path[len(temporary) + 1 :].startswith(tempfile.gettempprefix())
+    name = path[len(temporary) + 1 :].partition(os.sep)[0]
+    # A program that runs in such a directory has its data there.
+    has_program = is_within(os.getcwd(), os.path.join(temporary, name))
+    return is_within(path, temporary) and name.startswith(tempfile.gettempprefix()) and not has_program
 
 
 def absolute_in(report: Fields, root: str) -> str | None:

@@ -38,10 +38,10 @@ PATIENCE_SECONDS = 120
 FILE_TIME = 1_700_000_000
 
 # The cases whose commands ran in a shared directory. Nothing has observed them, so an update runs them again.
-IN_SHARED_DIRECTORY = """python-client-each submit-words submit-detached submit-shell-line submit-shell-words submit-params
-    submit-params-changed submit-env submit-limits submit-no-time-limit submit-dataset-in-place submit-conda each-lists
-    each-lines each-null each-csv each-workdir each-workdir-of-worker each-setup each-conda file-lines file-array file-conda
-    library"""
+IN_SHARED_DIRECTORY = """python-client-each submit-words submit-detached submit-shell-line submit-shell-words
+    submit-params submit-params-changed submit-env submit-limits submit-no-time-limit submit-dataset-in-place
+    submit-conda each-lists each-lines each-null each-csv each-workdir each-workdir-of-worker each-setup each-conda
+    file-lines file-array file-conda library"""
 
 # The fields of a job that are compared, in addition to PARAMS.
 FIELDS = (
@@ -435,7 +435,8 @@ def check(cases: list[Case]) -> int:
     with cluster("stored", "licence=2,later", stored):
         for case, lines in zip(stored, observe_all(stored), strict=True):
             if case.name in IN_SHARED_DIRECTORY.split():
-                printed = [[line for line in it if not line.startswith(("PARAMS", " "))] for it in (case.expected, lines)]
+                both = (case.expected, lines)
+                printed = [[line for line in it if not line.startswith(("PARAMS", " "))] for it in both]
                 faults += not holds(f"{case.name} prints the same from new jobs", *printed)
                 continue
             # A job that was replaced has another id, and one that has run again has another attempt.
