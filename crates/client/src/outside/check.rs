@@ -30,6 +30,9 @@ const MAX_NAMED: usize = 4;
 /// How many job ids fit into one request.
 const JOBS_PER_REQUEST: usize = 350;
 
+/// An option to add, with the size of its path as in a message.
+type SizedRemedy = (Remedy, Option<String>);
+
 /// What the user says about a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
@@ -80,7 +83,7 @@ pub(super) struct CheckState {
     answers: Vec<Remedy>,
     has_declined: bool,
     /// The advice for each need, because measuring a path takes time.
-    remedies: HashMap<(NeedKind, PathBuf), Option<(Remedy, Option<String>)>>,
+    remedies: HashMap<(NeedKind, PathBuf), Option<SizedRemedy>>,
     /// Why the results of each batch or job that others depend on are refused, if they are.
     dependencies: HashMap<ServiceName, Option<String>>,
     /// The verdicts on the jobs that this command has stopped.

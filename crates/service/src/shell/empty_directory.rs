@@ -132,9 +132,16 @@ impl EmptyDirectory {
         self.first_deed(so_far).is_some_and(|deed| self.stopped_for.set(deed).is_ok())
     }
 
-    /// Gives the report the user's paths. Fails if the command has needed the user's directory.
-    pub(super) fn translate(&self, observation: &mut Observation, context: &Context) -> Result<(), Failure> {
-        let unseen = observation.is_incomplete.then(|| "may need it".to_owned());
+    /// Gives the report the user's paths. Fails if the command has needed the user's directory, or has `missed`
+    /// programs, which a worker with that directory probably has.
+    pub(super) fn translate(
+        &self,
+        observation: &mut Observation,
+        missed: &[PathBuf],
+        context: &Context,
+    ) -> Result<(), Failure> {
+        let program = missed.first().map(|path| format!("starts your {}", quote(&path.to_string_lossy(), 200)));
+        let unseen = program.or_else(|| observation.is_incomplete.then(|| "may need it".to_owned()));
         if let Some(deed) = self.stopped_for.get().cloned().or_else(|| self.first_deed(observation)).or(unseen) {
             let has_changed = |(path, used): (&String, &PathUse)| used.is_output() && !self.users_path(path).1;
             // Another attempt would make those changes twice.

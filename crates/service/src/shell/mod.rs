@@ -290,17 +290,16 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
     if prepared.is_reported
         && let Some(mut observation) = end.observed.map(|findings| findings.observation)
     {
-        if let Some(Err(failure)) = prepared.empty_directory.as_ref().map(|it| it.translate(&mut observation, context))
-        {
-            return Err(failure);
+        // A stub has answered in the place of each of these.
+        let missed = prepared.stubs.as_ref().map(|stubs| stubs.started().missed).unwrap_or_default();
+        if let Some(empty) = &prepared.empty_directory {
+            empty.translate(&mut observation, &missed, context)?;
         }
         // The command has not opened its standard input itself.
         observed::add_input(&mut observation, stdin_path.as_deref(), context);
-        // A stub has answered in the place of each of these.
-        let missed = prepared.stubs.iter().flat_map(|stubs| stubs.started().missed);
         observation
             .outside
-            .extend(missed.map(|path| (escape_path(&path), PathUse { read: true, ..PathUse::default() })));
+            .extend(missed.into_iter().map(|path| (escape_path(&path), PathUse { read: true, ..PathUse::default() })));
         observed::report(observation, &mut outcome, context);
     }
     outcome
@@ -323,7 +322,7 @@ fn judge(
     }
     outputs.differences.home_files.clone_from(&end.missed_in_home);
     if prepared.view.is_some() && end.status.is_some_and(|status| !status.success()) {
-        let note = outputs.result(None, &end)["STDERR"].as_str().and_then(project::namespace_note);
+        let note = outputs.result(None, end)["STDERR"].as_str().and_then(project::namespace_note);
         outputs.warn(note.unwrap_or_default());
     }
     outputs.finish(&end.left_behind);

@@ -99,6 +99,7 @@ pub(super) struct EditRun {
 }
 
 #[derive(Deserialize, Serialize)]
+#[allow(clippy::large_enum_variant, reason = "nearly every line is a job")]
 pub(super) enum EditLogLine {
     Job(EditJob),
     Run(EditRun),

@@ -45,6 +45,11 @@ pub(super) fn is_within(path: &Path, dir: &Path) -> bool {
     rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'/')))
 }
 
+/// Whether a file is shared memory or in a cache, which programs edit without changing any result.
+pub(super) fn is_scratch(path: &Path) -> bool {
+    path.parent() == Some("/dev/shm".as_ref()) || path.iter().any(|part| part == ".cache")
+}
+
 /// Whether a path is one of the dozens at which the dynamic loader looks for a library that is built for this processor.
 /// `name` is its first component that does not exist.
 pub(super) fn is_loader_probe(name: &OsStr, rest: &Path) -> bool {

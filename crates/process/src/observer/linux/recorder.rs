@@ -18,7 +18,7 @@ use mutirao_primitives::observation::{
     Observation, PathUse, Version, escape_path, is_module, names_digest, unescape_path,
 };
 
-use super::ignored::{IgnoredPaths, is_loader_probe, is_python_library, is_within};
+use super::ignored::{IgnoredPaths, is_loader_probe, is_python_library, is_scratch, is_within};
 use super::imports::{ImportDetector, Listing};
 use crate::observer::{ObserverFindings, ObserverSpec};
 
@@ -347,6 +347,7 @@ impl Recorder {
         }
         if let (Version::Stamp(_, _, changed), Some(since), true) = (&used.before, guards_since, edits)
             && *changed >= since
+            && !is_scratch(path)
         {
             self.repeated_edit.get_or_insert_with(|| escape_path(path));
         }
