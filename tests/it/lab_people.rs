@@ -22,10 +22,10 @@ fn a_desktops_lending_policy_applies_to_everybody_but_its_owner() {
     assert_eq!([bob.ok_as_guest(nice), desk.ok(nice)], ["19".to_owned(), desk.ok("nice")]);
 
     let long =
-        "node submit --needs desk --attempts 1 -- sh -c 'echo $ATTEMPT >>~/$JOB_ID; sleep 999' | cut -d ' ' -f 1";
+        "node submit --needs desk --attempts 1 -- sh -c 'mkdir -p ~/$JOB_ID/$ATTEMPT; sleep 999' | cut -d ' ' -f 1";
     let [other, own] = [&bob, &desk].map(|user| user.ok(long));
     let wait_for_start = |job: &str, nth: usize| {
-        let starts = || fs::read_to_string(desk.path(job)).unwrap_or_default().lines().count();
+        let starts = || fs::read_dir(desk.path(job)).map_or(0, Iterator::count);
         wait_within(GUEST_DEADLINE, "the start of a job", || (starts() == nth).then_some(()));
     };
     wait_for_start(&other, 1);
@@ -35,7 +35,7 @@ fn a_desktops_lending_policy_applies_to_everybody_but_its_owner() {
     desk.ok(nice);
     desk.ok("node loan resume");
     wait_for_start(&other, 2);
-    assert_eq!(desk.ok(&format!("cat ~/{own}")), "1");
+    assert_eq!(desk.ok(&format!("ls ~/{own}")), "1");
 }
 
 #[test]

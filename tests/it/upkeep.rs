@@ -10,9 +10,9 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_mutirao");
 
 /// Starts a job that runs until the file `end` exists, and returns its id.
 fn long_job(account: &Account) -> String {
-    let script = "echo $ATTEMPT >> ~/starts; until [ -e ~/end ]; do sleep 0.2; done";
+    let script = "mkdir -p ~/starts; echo > ~/starts/$ATTEMPT; until [ -e ~/end ]; do sleep 0.2; done";
     let job = account.ok(&format!("node submit -- sh -c '{script}' | cut -d ' ' -f 1"));
-    account.until("test -s starts");
+    account.until("test -s starts/1");
     job
 }
 
@@ -36,7 +36,7 @@ fn lending_policy_and_limits_apply_at_once_and_the_rest_waits_for_the_running_jo
     ana.ok("node up --port 0; node submit --wait -- true; node up --env COLOUR=blue");
     let next = ana.ok("node submit -- printenv COLOUR | cut -d ' ' -f 1");
     assert!(ana.ok(&format!("touch end; node job show --wait {next}")).contains("blue"));
-    assert_eq!(ana.ok("cat starts"), "1");
+    assert_eq!(ana.ok("ls starts"), "1");
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn neither_now_nor_a_shutdown_waits_for_jobs() {
     ana.ok("node up --grace 1h");
     long_job(&ana);
     ana.ok("node up --env COLOUR=red --now");
-    ana.until("test $(wc -l < starts) -gt 1");
+    ana.until("test $(ls starts | wc -l) -gt 1");
     signal_all(&ana, "TERM HUP");
 }
 

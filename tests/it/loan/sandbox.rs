@@ -516,7 +516,7 @@ fn private_namespaces_and_mounts_do_not_change_what_a_guest_computes() {
     let outcome = |line: &str| exits(0, &mut fixture.submit(&fixture.borrower, "--input line --batch kept", line));
     let moves = "echo a >/tmp/a; ln /tmp/a b; ln -L b /tmp/c; mkdir /tmp/d; \
         python3 -c 'import os; os.rename(\"/tmp/d\", \"d\"); os.replace(\"b\", os.environ[\"HOME\"] + \"/b\")'; \
-        stat -c %h ~/b; ls -d d; fallocate -l 1M f; du -k f | cut -c1-2; mv f /tmp; \
+        stat -c %h ~/b; rm ~/b; ls -d d; fallocate -l 1M f; du -k f | cut -c1-2; mv f /tmp; \
         for _ in 1 2 3; do fallocate -l 40M f; rm f; done";
     let (printed, errors) = outcome(moves);
     assert!(printed == "3\nd\n10\n" && !errors.contains(WARNING), "{printed} {errors}");

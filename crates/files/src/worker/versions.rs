@@ -10,6 +10,9 @@ use crate::{TreeNode, TreePath, listing};
 impl Checkout {
     /// Replaces the stamps of inputs with their content, and leaves out of listings what the worker has added.
     pub fn name_inputs(&self, observation: &mut Observation) {
+        // The job's setup or an earlier attempt has removed such an input, so the job does not lack it.
+        let is_input = |path: &str| name_of(path).is_some_and(|name| self.placed.contains_key(&name));
+        observation.inside.retain(|path, used| !used.is_missed() || used.is_output() || !is_input(path));
         let mut listed = HashMap::<TreePath, Vec<&TreePath>>::new();
         for (path, used) in &observation.inside {
             if used.names.is_some() || used.modules.is_some() {
