@@ -24,6 +24,19 @@ use super::question::{all_pages, question};
 /// How long a master may be unreachable before a client gives up on it. A restart takes only seconds.
 pub const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Repeats a query for up to [`OUTAGE_TIMEOUT`] while its master is unavailable, because that may just be restarting.
+pub(crate) fn through_outage<T>(mut query: impl FnMut() -> Result<T, crate::Error>) -> Result<T, crate::Error> {
+    let until = Instant::now() + OUTAGE_TIMEOUT;
+    loop {
+        match query() {
+            Err(error) if error.is_unavailable() && Instant::now() < until => {
+                std::thread::sleep(Duration::from_millis(100))
+            }
+            answer => return answer,
+        }
+    }
+}
+
 /// The maximum timeout for discovery, and for queries that go to all masters.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 

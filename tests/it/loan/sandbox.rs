@@ -248,8 +248,10 @@ fn files_come_back_but_not_those_behind_links() {
     for mode in MODES {
         let fixture = SandboxFixture::start(mode, "1", "");
         fs::write(fixture.path("output"), "abc").unwrap();
-        let line =
-            format!("tr a-z A-Z <$INPUT >$OUTPUT; ln -s {} stolen; touch ~/cache", fixture.path("private/diary"));
+        let line = format!(
+            "tr a-z A-Z <$INPUT >$OUTPUT; ln -s {} stolen; mkdir ~/.cache; touch ~/.cache/a",
+            fixture.path("private/diary")
+        );
         let (_, error) = exits(1, &mut fixture.submit(&fixture.borrower, "--input output --output-dir back", &line));
         assert!(error.contains("left behind: \"stolen\""), "{error}");
         let back =

@@ -20,7 +20,7 @@ use super::{BatchComparison, BatchSummary, KeepPolicy, OpenBatches, UpdateReport
 use crate::Error;
 use crate::connection::Connection;
 use crate::engine::EventHandler;
-use crate::masters::OUTAGE_TIMEOUT;
+use crate::masters::through_outage;
 
 /// The maximum number of jobs in each of a request's lists (remove, restore and move), so that it fits in one protocol
 /// line.
@@ -155,14 +155,7 @@ impl BatchUpdate {
         }
         let name = &self.query.name;
         let expected = (report.kept + report.restored + report.run.values().sum::<usize>() - unsent) as u64;
-        let until = Instant::now() + OUTAGE_TIMEOUT;
-        let found = loop {
-            match self.count() {
-                // The master may just be restarting.
-                Err(error) if error.is_unavailable() && Instant::now() < until => sleep(Duration::from_millis(100)),
-                counted => break counted?,
-            }
-        };
+        let found = through_outage(|| self.count())?;
         if found != expected {
             let detail = format!(
                 "batch `{name}` has {found} jobs instead of {expected}, so another command changed it \

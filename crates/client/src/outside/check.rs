@@ -22,6 +22,7 @@ use crate::connection::Connection;
 use crate::engine::saving::FileLinkPools;
 use crate::files::{note, warn};
 use crate::gather::records;
+use crate::masters::through_outage;
 use crate::user_files::canonical;
 
 /// The maximum number of paths in one message.
@@ -369,8 +370,7 @@ impl CheckState {
         }
         // Batches may depend on each other.
         self.dependencies.insert(name.clone(), None);
-        let refusal = self
-            .find_refusal(master, name)
+        let refusal = through_outage(|| self.find_refusal(master, name))
             .unwrap_or_else(|error| Some(format!("cannot check which files the jobs of `{name}` have used: {error}")));
         self.dependencies.insert(name.clone(), refusal.clone());
         refusal

@@ -38,6 +38,7 @@ use crate::connection::Connection;
 use crate::engine::Error;
 use crate::engine::results::CollectedJob;
 use crate::files::inputs::InputFiles;
+use crate::masters::through_outage;
 use crate::user_files::locked;
 
 /// The maximum number of changed files that a message names.
@@ -229,8 +230,8 @@ impl BatchUses {
         }
         let advice = if state.is_update { "repeat the command" } else { "repeat the command with --again" };
         let mut find = || {
-            let summary = BatchSummary::fetch(master, Some(batch))?;
-            let listed = summary.jobs(&BatchQuery::first_page(batch))?;
+            let summary = through_outage(|| BatchSummary::fetch(master, Some(batch)))?;
+            let listed = through_outage(|| summary.jobs(&BatchQuery::first_page(batch)))?;
             let mut jobs = Vec::from_iter(listed.iter().map(|(_, job)| job));
             // An edit during this run is left to the next one, as it is for the new jobs.
             state.compare_outside(&summary, batch, &jobs, state.began)?;

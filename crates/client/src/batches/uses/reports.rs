@@ -14,6 +14,7 @@ use crate::batches::BatchSummary;
 use crate::connection::Connection;
 use crate::engine::Error;
 use crate::engine::saving::FileLinkPools;
+use crate::masters::through_outage;
 use crate::question::{each_page, question};
 use crate::waiting::{record_of, status_query};
 
@@ -33,6 +34,20 @@ pub(super) fn fetch(
     mut wanted: HashMap<&JobId, JobStatus>,
     on_report: &mut OnReport<'_>,
 ) -> Result<(), Error> {
+    if fetch_once(summary, batch, &mut wanted, on_report).is_ok() {
+        return Ok(());
+    }
+    through_outage(|| BatchSummary::fetch(&summary.connection, Some(batch)))?;
+    fetch_once(summary, batch, &mut wanted, on_report)
+}
+
+/// Like [`fetch`], but fails if a master is restarting. The jobs that it has not reported stay in `wanted`.
+fn fetch_once(
+    summary: &BatchSummary,
+    batch: &BatchName,
+    wanted: &mut HashMap<&JobId, JobStatus>,
+    on_report: &mut OnReport<'_>,
+) -> Result<(), Error> {
     let mut links = FileLinkPools::default();
     for answer in summary.answers.iter().filter(|answer| !answer.batches.is_empty()) {
         let mut master = summary.connection.pinned_to(&answer.address);
@@ -40,18 +55,18 @@ pub(super) fn fetch(
             let query = RecordsQuery { batch: Some(batch.clone()), ..RecordsQuery::default() };
             let page = |after| Body::Records(Box::new(RecordsQuery { after, ..query.clone() }));
             each_page(&mut master.duplicate(), Duration::ZERO, page, |_, _, page: RecordsAnswer| {
-                page.jobs.into_iter().for_each(|job| _ = read(job, &mut wanted, &mut master, &mut links, on_report));
+                page.jobs.into_iter().for_each(|job| _ = read(job, wanted, &mut master, &mut links, on_report));
                 Ok::<_, AskError>(())
             })?;
         }
         for id in Vec::from_iter(wanted.keys().copied()) {
             let job = record_of(&mut master, id, RecordsQuery::default());
-            job.and_then(|job| read(job, &mut wanted, &mut master, &mut links, on_report));
+            job.and_then(|job| read(job, wanted, &mut master, &mut links, on_report));
         }
     }
     // Running the job again instead could apply its edits twice.
-    let unread = wanted.into_iter().find(|(_, status)| *status == JobStatus::Ok);
-    unread.map_or(Ok(()), |(id, _)| Err(Error::KeptJobUnreadable(id.clone())))
+    let unread = wanted.iter().find(|(_, status)| **status == JobStatus::Ok);
+    unread.map_or(Ok(()), |(id, _)| Err(Error::KeptJobUnreadable((*id).clone())))
 }
 
 /// Reports a job and removes it from the `wanted` ones. `None` if it is not among them, or cannot be read.
