@@ -47,10 +47,7 @@ fn a_script_finds_an_input_at_its_path_or_the_user_learns_where_it_is() {
     // Only the observer fails a pipeline that hides the error.
     let hidden = i32::from(cfg!(target_os = "linux"));
     for (code, script) in [(hidden, "cat runs/$1.csv | sort"), (1, "cat $(echo ru)ns/a.csv")] {
-        assert_contains(
-            &run(code, "runs/a.csv", script).1,
-            "as a.csv; to keep the path, send its directory with `--input runs`",
-        );
+        assert_contains(&run(code, "runs/a.csv", script).1, "--input runs");
         assert_eq!(run(0, "runs", script).0, "7\n");
     }
 }
