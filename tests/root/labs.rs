@@ -162,7 +162,10 @@ fn a_sweep_of_500_points_runs_a_script_that_only_the_laptop_has() {
         &format!("#!/bin/sh -e\n{BARRIER}\ntest ! -e {}/model.sh\necho $(($1 * $2))\n", laptop.display()),
     );
 
-    labs.run_script("node each --batch sweep --input model.sh './model.sh {1} {2}' ::: 1..20 ::: 1..25");
+    // The script looks for the laptop's own copy, to prove that its worker lacks that.
+    labs.run_script(
+        "node each --batch sweep --input model.sh --discard $PWD/model.sh './model.sh {1} {2}' ::: 1..20 ::: 1..25",
+    );
 
     let table = labs.run_script("node batch results sweep --table");
     let products: Vec<String> = (1..=20).flat_map(|a| (1..=25).map(move |b| (a * b).to_string())).collect();
