@@ -29,14 +29,15 @@ pub(super) const PATH_CALLS: &[c_long] = &[
     SYS_llistxattr, GETXATTRAT, LISTXATTRAT, SYS_mount, SYS_move_mount, SYS_chroot, SYS_pivot_root, SYS_setns,
 ];
 
+/// The forms without a directory descriptor, which glibc still uses on x86-64 and which ARM64 lacks.
 #[cfg(target_arch = "x86_64")]
 #[rustfmt::skip]
-pub(super) const LEGACY_CALLS: &[c_long] = &[
+pub(super) const X86_CALLS: &[c_long] = &[
     SYS_open, SYS_creat, SYS_getdents, SYS_stat, SYS_lstat, SYS_access, SYS_readlink, SYS_mkdir, SYS_mknod, SYS_symlink,
     SYS_link, SYS_unlink, SYS_rmdir, SYS_rename, SYS_chmod, SYS_chown, SYS_lchown, SYS_utime, SYS_utimes, SYS_futimesat,
 ];
 #[cfg(target_arch = "aarch64")]
-pub(super) const LEGACY_CALLS: &[c_long] = &[];
+pub(super) const X86_CALLS: &[c_long] = &[];
 
 /// The calls that glibc also uses for `fstat`, each with the position of its flags.
 pub(crate) const STATUS_CALLS: [(c_long, u32); 2] = [(SYS_newfstatat, 3), (SYS_statx, 2)];

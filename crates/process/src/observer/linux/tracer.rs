@@ -15,7 +15,7 @@ use nix::sys::ptrace::{self, Options};
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, Signal, WaitOptions, geteuid, kill_process, waitpid};
 
-use super::calls::{self, LEGACY_CALLS, PATH_CALLS, STATUS_CALLS};
+use super::calls::{self, PATH_CALLS, STATUS_CALLS, X86_CALLS};
 use super::recorder::Recorder;
 use crate::observer::Obstacle;
 
@@ -41,7 +41,7 @@ static FILTER: LazyLock<Vec<sock_filter>> = LazyLock::new(|| {
     }
     // Files could be opened unseen through io_uring. Containers refuse it too, so programs fall back to plain calls.
     program.extend([unless(SYS_io_uring_setup, 1), end(SECCOMP_RET_ERRNO | ENOSYS as u32)]);
-    let traced = [PATH_CALLS, LEGACY_CALLS, &[SYS_ptrace]].concat();
+    let traced = [PATH_CALLS, X86_CALLS, &[SYS_ptrace]].concat();
     for (call, left) in traced.iter().zip((1..=traced.len() as u8).rev()) {
         program.push(step(BPF_JMP | BPF_JEQ, *call as u32, left, 0));
     }
@@ -122,7 +122,7 @@ impl Tracer {
         }
         // These fail if the thread has been killed meanwhile.
         let _: io::Result<()> = match status >> 16 {
-            // The thread stays before its call, and its parent cannot carry on, until the whole tree is killed.
+            // Leave every thread stopped, so that the refused edit does not happen before the tree is killed.
             _ if recorder.has_refused() => Ok(()),
             0 => mutirao_ptrace::resume(thread, signal),
             PTRACE_EVENT_STOP if signal != SIGTRAP => mutirao_ptrace::listen(thread),
