@@ -86,7 +86,10 @@ pub(super) fn use_users_paths(observation: &mut Observation, context: &Context) 
 
 /// Removes the outside paths that are the worker's own: its setups, its datasets, and the way to the job's directory.
 fn remove_own_paths(observation: &mut Observation, context: &Context) {
-    let Some(workspace) = context.0.workspace.as_ref().filter(|_| !observation.outside.is_empty()) else { return };
+    if observation.outside.is_empty() {
+        return;
+    }
+    let Some(workspace) = &context.0.workspace else { return };
     let Some(Ok(runs)) = workspace.root.parent().map(Path::canonicalize) else { return };
     let run = runs.join(workspace.root.file_name().unwrap_or_default());
     let output = context.files().map(|files| run.join(files.output.file_name().unwrap_or_default()));
