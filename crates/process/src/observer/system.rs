@@ -1,6 +1,7 @@
 //! Replaces the `linux` module on systems without an observer.
 
 use std::io;
+use std::os::fd::BorrowedFd;
 use std::process::Command;
 
 use mutirao_primitives::observation::Observation;
@@ -19,6 +20,10 @@ impl Observer {
 
     pub(crate) fn for_sandbox(_: &Command, _: ObserverSpec, _: &SandboxSpec) -> io::Result<Observer> {
         Err(io::Error::other("the observer needs Linux on x86-64 or ARM64"))
+    }
+
+    pub(crate) fn child_signals(&self) -> Option<BorrowedFd<'_>> {
+        match *self {}
     }
 
     pub(crate) fn on_status(&mut self, _: Pid, _: i32) -> bool {

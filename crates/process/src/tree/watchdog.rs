@@ -7,7 +7,7 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -314,17 +314,22 @@ impl TreeWatchdog {
         let timeout = self.alarm.set(until).and_then(|timeout| timeout.try_into().ok());
         let owner = self.has_owner.then(|| self.link.socket.as_fd());
         let children = self.children.as_ref().map(AsFd::as_fd).or(tree.first_pidfd.as_ref().map(AsFd::as_fd));
-        let sources = [owner, children, self.alarm.timer.as_ref().map(AsFd::as_fd)].into_iter().flatten();
+        let stops = tree.observer.as_ref().and_then(Observer::child_signals);
+        let sources = [owner, children, self.alarm.timer.as_ref().map(AsFd::as_fd), stops].into_iter().flatten();
         let mut sources: Vec<PollFd<'_>> = sources.map(|it| PollFd::from_borrowed_fd(it, PollFlags::IN)).collect();
         // An interrupted wait only causes an extra iteration.
         let _ = poll(&mut sources, timeout.as_ref());
-        if self.has_owner && !sources[0].revents().is_empty() && !self.link.receive() {
+        let ready = |source: &&PollFd<'_>| !source.revents().is_empty();
+        let has_request = self.has_owner && ready(&&sources[0]);
+        let is_ready =
+            |fd: &BorrowedFd<'_>| sources.iter().filter(ready).any(|it| it.as_fd().as_raw_fd() == fd.as_raw_fd());
+        for wakeups in [self.children.as_ref().map(AsFd::as_fd), stops].into_iter().flatten().filter(is_ready) {
+            // Drain the wake-up bytes.
+            let _: rustix::io::Result<usize> = rustix::io::read(wakeups, &mut [0; 256]);
+        }
+        if has_request && !self.link.receive() {
             self.has_owner = false;
             tree.deadlines.stop(now(), now() + tree.options.grace_without_owner);
-        }
-        if let Some(children) = &mut self.children {
-            // Drain the wake-up bytes, if there are any.
-            let _: io::Result<usize> = children.read(&mut [0; 256]);
         }
     }
 }
@@ -549,13 +554,19 @@ impl WatchedTree {
 struct DeadlineTimer {
     /// A `timerfd` that becomes readable at the deadline. Linux only.
     timer: Option<OwnedFd>,
+    /// The deadline to which it is set. An observed tree wakes the watchdog thousands of times without changing that.
+    #[cfg(target_os = "linux")]
+    set_to: Option<Time>,
 }
 
 impl DeadlineTimer {
     #[cfg(target_os = "linux")]
     fn new() -> io::Result<DeadlineTimer> {
         use rustix::time::{TimerfdClockId, TimerfdFlags, timerfd_create};
-        Ok(DeadlineTimer { timer: Some(timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?) })
+        Ok(DeadlineTimer {
+            timer: Some(timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?),
+            set_to: None,
+        })
     }
 
     #[cfg(not(target_os = "linux"))]
@@ -564,14 +575,15 @@ impl DeadlineTimer {
     }
 
     /// Sets the deadline. Returns the timeout to poll with if no timer is available.
-    fn set(&self, at: Time) -> Option<Duration> {
+    fn set(&mut self, at: Time) -> Option<Duration> {
         #[cfg(target_os = "linux")]
         if let Some(timer) = &self.timer
             && let Ok(it_value) = Duration::from_micros(at.as_micros().max(1)).try_into()
         {
             use rustix::time::{Itimerspec, TimerfdTimerFlags, timerfd_settime};
             let once = Itimerspec { it_interval: Default::default(), it_value };
-            if timerfd_settime(timer, TimerfdTimerFlags::ABSTIME, &once).is_ok() {
+            if self.set_to == Some(at) || timerfd_settime(timer, TimerfdTimerFlags::ABSTIME, &once).is_ok() {
+                self.set_to = Some(at);
                 return None;
             }
         }

@@ -9,6 +9,7 @@ mod tests;
 mod tracer;
 
 use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -19,7 +20,7 @@ use mutirao_primitives::time::Time;
 use rustix::process::Pid;
 
 use self::recorder::Recorder;
-use self::tracer::Tracer;
+use self::tracer::{StopSignals, Tracer};
 use super::{ObserverFindings, ObserverSpec};
 use crate::sandbox::SandboxSpec;
 
@@ -29,6 +30,7 @@ const NOTICE_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct Observer {
     pub(crate) recorder: Arc<Mutex<Recorder>>,
     tracer: Tracer,
+    stops: Option<StopSignals>,
     next_notice: Time,
 }
 
@@ -38,6 +40,7 @@ impl Observer {
     pub(crate) fn start(command: Command, spec: ObserverSpec) -> io::Result<(Pid, Observer)> {
         let mut observer = Observer::new(Recorder::new(spec, command.get_current_dir(), None));
         let first = observer.tracer.start(command, &mut locked(&observer.recorder))?;
+        observer.stops = StopSignals::new();
         Ok((first, observer))
     }
 
@@ -48,7 +51,12 @@ impl Observer {
 
     fn new(recorder: Recorder) -> Observer {
         let recorder = Arc::new(Mutex::new(recorder));
-        Observer { recorder, tracer: Tracer::default(), next_notice: now() + NOTICE_INTERVAL }
+        Observer { recorder, tracer: Tracer::default(), stops: None, next_notice: now() + NOTICE_INTERVAL }
+    }
+
+    /// Becomes readable when a child stops or exits, instead of this process getting SIGCHLD. The caller must read it.
+    pub(crate) fn child_signals(&self) -> Option<BorrowedFd<'_>> {
+        self.stops.as_ref().map(|stops| stops.0.as_fd())
     }
 
     /// Handles what `wait` has returned. Returns true if the thread had only stopped.

@@ -83,6 +83,8 @@ pub(crate) struct Recorder {
     directories: HashSet<OsString>,
     /// Those of them that hold the libraries of a Python installation.
     libraries: HashSet<OsString>,
+    /// The directory in one of those that was used last, and has nothing more to record.
+    last_library: Option<PathBuf>,
     imports: ImportDetector,
     is_incomplete: bool,
     has_given_up: bool,
@@ -101,6 +103,7 @@ impl Recorder {
             entries: BTreeMap::new(),
             directories: HashSet::new(),
             libraries: HashSet::new(),
+            last_library: None,
             imports: ImportDetector::default(),
             is_incomplete: false,
             has_given_up: false,
@@ -200,6 +203,11 @@ impl Recorder {
             return None;
         }
         let mut path = through_proc(thread, path).unwrap_or_else(|| path.to_owned());
+        // Nearly all calls of an interpreter are for its own files, so these are not walked.
+        let is_in_packages = || self.last_library.as_ref().is_some_and(|dir| is_within(&path, dir));
+        if is_normalised(&path) && (is_in_packages() || self.ignored.contains(&path)) {
+            return None;
+        }
         'links: for _ in 0..MAX_LINKS {
             let mut real = PathBuf::with_capacity(path.as_os_str().len());
             let mut parts = path.components();
@@ -282,6 +290,7 @@ impl Recorder {
     /// Records the use of any installed package as a listing of all, whose names change with their versions.
     fn add_packages(&mut self, library: &Path, rest: &Path) -> Option<PathBuf> {
         let dir = library.join(rest.iter().next()?);
+        self.last_library = Some(dir.clone());
         if rest.starts_with("site-packages")
             && self.may_read(&dir)
             && !dir.is_symlink()
@@ -447,6 +456,11 @@ impl Recorder {
         *self = Recorder { has_given_up: self.has_given_up, ..Recorder::new(spec, None, self.readable.take()) };
         ObserverFindings { observation, repeated_edit, obstacle: None }
     }
+}
+
+/// Whether an absolute path has no `.`, `..` or double slash.
+fn is_normalised(path: &Path) -> bool {
+    path.as_os_str().as_bytes().split(|byte| *byte == b'/').skip(1).all(|name| !matches!(name, b"" | b"." | b".."))
 }
 
 /// Takes one step along a path without looking at the disk.

@@ -12,6 +12,7 @@ use std::sync::LazyLock;
 
 use libc::*;
 use nix::sys::ptrace::{self, Options};
+use nix::sys::signalfd::{SfdFlags, SigSet, SignalFd};
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, Signal, WaitOptions, geteuid, kill_process, waitpid};
 
@@ -48,6 +49,25 @@ static FILTER: LazyLock<Vec<sock_filter>> = LazyLock::new(|| {
     program.extend([end(SECCOMP_RET_ALLOW), end(SECCOMP_RET_TRACE)]);
     program
 });
+
+/// Diverts SIGCHLD to a descriptor while it exists, because running a handler would prolong each stop by a fifth. No process
+/// may be started meanwhile, since it would inherit the blocked signal.
+pub(super) struct StopSignals(pub(super) SignalFd);
+
+impl StopSignals {
+    pub(super) fn new() -> Option<StopSignals> {
+        let signals = SigSet::from(nix::sys::signal::SIGCHLD);
+        let descriptor = SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC).ok()?;
+        signals.thread_block().ok().map(|()| StopSignals(descriptor))
+    }
+}
+
+impl Drop for StopSignals {
+    fn drop(&mut self) {
+        // This fails only for an invalid signal.
+        let _: nix::Result<()> = SigSet::from(nix::sys::signal::SIGCHLD).thread_unblock();
+    }
+}
 
 #[derive(Default)]
 pub(super) struct Tracer {
