@@ -54,7 +54,7 @@ step all python-oldest "all tests of the Python package with the oldest Python a
 step all python-newest "the same with the newest" other_python --newest
 step all python-ml "the Python package with PyTorch, Jupyter and MLflow" other_python --ml
 step all conda "R and another Python from conda-forge, at a neighbour that has neither" conda_at_a_neighbour
-step all software "--software with pixi, PyTorch and the Pythons of conda-forge" large_software
+step all software "software with pixi, Poetry, PyTorch and the Pythons of conda-forge" large_software
 step all study "examples/study across three labs, beside a plain loop" study
 step all upgrade "a lab of the previous release, upgraded under load" upgrade
 step all ssh "machines added over SSH, and upgraded from 0.7.0 under load" over_ssh
@@ -72,6 +72,7 @@ step all bench-lending "a short run of benches/lending" bench_lending
 step all bench-owner "a short run of benches/owner.py" bench_owner
 step all bench-circle "a short run of benches/circle.py" bench_circle
 step all bench-observer "a short run of benches/observer.py" bench_observer
+step all bench-environments "a short run of benches/environments.py" bench_environments
 step all bench-files "a short run of benches/files" bench_files
 step all bench-python "a short run of benches/python, links.py and latency.py" python_package --bench
 step all bench-workflow "a short run of benches/workflow.py" snakemake_plugin --bench
@@ -424,7 +425,7 @@ python_with_guests() {
 large_software() {
     needs_namespaces
     has micromamba || skip "needs micromamba"
-    micromamba create -y -q -p "$work/pixi" -c conda-forge pixi
+    micromamba create -y -q -p "$work/pixi" -c conda-forge pixi poetry conda
     PATH=$PATH:$work/pixi/bin python_package -n 0 -m large_software
 }
 
@@ -611,6 +612,14 @@ bench_observer() {
     needs python3
     build_programs
     timeout 180 python3 benches/observer.py --node target/debug/mutirao --smoke
+}
+
+bench_environments() {
+    needs python3 python3-venv
+    build_programs
+    python3 -m venv "$work/uv"
+    "$work/uv/bin/pip" install --quiet --disable-pip-version-check uv==0.14.0
+    PATH=$PATH:$work/uv/bin timeout 180 python3 benches/environments.py --node target/debug/mutirao --smoke
 }
 
 bench_files() {

@@ -254,6 +254,80 @@ def test_a_job_that_has_its_project_imports_editable_packages_from_there(everywh
         assert sh(line, code=1).count("To send one") == 1
 
 
+def test_a_uv_run_line_chooses_the_packages_and_a_nested_one_cannot_change_them(program, tmp_path, monkeypatch):
+    (tmp_path / "relatório").mkdir()
+    monkeypatch.chdir(tmp_path / "relatório")
+    more = "[project.optional-dependencies]\nplot = ['docopt']\n[dependency-groups]\nlint = ['pyflakes']"
+    metadata = "# /// script\n# dependencies = ['six==1.15.0']\n# ///\n"
+    write(
+        {
+            "pyproject.toml": manifest("study", "uv_build", "six==1.16.0", more=more),
+            "src/study/__init__.py": "",
+            # The terminal also lists the packages that `--with` hides.
+            "main.py": VERSIONS.replace("d.version", "m.version(d.name)"),
+            "old.py": "#!/usr/bin/env -S uv run --script\n" + metadata + VERSIONS,
+            "run.sh": "uv sync --inexact && uv run --extra plot main.py",
+        }
+    )
+    os.chmod("old.py", 0o755)
+    submit = f"{program} submit --project --local -- "
+    sh("uv sync")
+    assert "needs other packages than were sent (--extra=plot)" in sh(submit + "sh run.sh", code=2)
+    lines = ["uv run --with six==1.17.0 --with joblib main.py", "./old.py", "uv run -w docopt old.py"]
+    lines += ["uv run --extra plot sh run.sh", "sh -c 'cd src && uv run --group lint -m pyflakes --version'"]
+    for line in [*lines, "uv run --isolated --no-project main.py"]:
+        assert sh(submit + line) == sh(line)
+    assert "nope" in sh(submit + "uv run --extra nope main.py", code=1)
+
+
+def test_environments_share_their_packages_but_not_a_jobs_changes(program):
+    sh("uv venv a && uv pip install -p a --link-mode copy toolz && cp -a a b && uv pip install -p b docopt")
+    write({"main.py": "import os, toolz as it\nprint([os.stat(path).st_ino for path in (it.__file__, it.__cached__)])"})
+    write({"edit.py": "import toolz\nopen(toolz.__file__, 'a').write('WORD = 1')"})
+    write({"look.py": "import toolz\nprint(hasattr(toolz, 'WORD'))"})
+
+    def run(environment, script):
+        return sh(f"{program} submit --wait --local --software {environment} --input {script} -- python {script}")
+
+    assert run("a", "main.py") == run("b", "main.py")
+    run("a", "edit.py")
+    assert [run("b", "look.py"), run("a", "look.py")] == ["False\n"] * 2
+
+
+@pytest.mark.large_software
+def test_the_run_lines_of_pixi_poetry_and_conda_give_the_terminals_answers(program, monkeypatch):
+    monkeypatch.delenv("UV_PYTHON")
+    pixi = """[workspace]
+channels = ['conda-forge']
+platforms = ['linux-64']
+[dependencies]
+zlib = '*'
+[activation]
+scripts = ['activate.sh']
+[tasks]
+prepare = { cmd = 'echo $A {{ size }}', args = [{ arg = 'size', default = '1' }] }
+[feature.json.tasks]
+show = { cmd = 'jq -c .$KEY a.json', cwd = 'data', env = { KEY = 'b$A' }, depends-on = ['prepare'] }
+[feature.json.dependencies]
+jq = '*'
+[environments]
+json = ['json']
+"""
+    write({"pixi/pixi.toml": pixi, "pixi/activate.sh": "export A=a", "pixi/data/a.json": '{"ba": [1, 2]}'})
+    poetry = "[project]\nname = 'p'\nversion = '1'\ndependencies = ['six==1.16.0']\n[tool.poetry]\npackage-mode = false"
+    write({"poetry/pyproject.toml": poetry, "poetry/main.py": VERSIONS, "poetry/run.sh": "poetry run python main.py"})
+    sh(f"cd poetry && poetry env use {SYSTEM_PYTHON} && poetry install")
+    sh("mkdir conda && micromamba create -qy -p ./tools -c conda-forge jq")
+    for directory, line in [
+        ("pixi", "pixi run show"),
+        ("pixi", "pixi run prepare 7"),
+        ("poetry", "poetry run python main.py"),
+        ("poetry", "sh run.sh"),
+        ("conda", "conda run --no-capture-output -p ../tools jq --version"),
+    ]:
+        assert sh(f"cd {directory} && {program} submit --project --local -- {line}") == sh(f"cd {directory} && {line}")
+
+
 @pytest.mark.large_software
 def test_a_venv_precedes_the_requirements_whatever_its_metadata_says(everywhere, program):
     sh("uv venv venv && uv pip install --python venv six docopt pyflakes")

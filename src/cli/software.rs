@@ -109,6 +109,7 @@ pub(crate) fn request(path: &Path, is_conda_file: bool, solve_again: bool) -> So
         variables_from: None,
         solve_again,
         project: None,
+        run_line: None,
     }
 }
 

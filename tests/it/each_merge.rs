@@ -129,6 +129,15 @@ fn permissions_and_the_users_links_apply_as_in_a_terminal() {
 }
 
 #[test]
+fn a_project_has_its_node_modules_and_keeps_them_unchanged() {
+    let project = MergeProject::new();
+    project.sh(0, "mkdir -p node_modules/.bin; cd node_modules; echo old > b; ln -s ../b .bin/b");
+    let job = "cp node_modules/.bin/b out; echo new | tee node_modules/b node_modules/cache";
+    project.sh(0, &format!("$0 submit --project -- sh -c '{job}'"));
+    assert_eq!(project.sh(0, "cat out node_modules/b; ls node_modules"), "old old b");
+}
+
+#[test]
 #[ignore = "extended suite: .ci/run ignored"]
 fn environments_are_skipped_and_what_is_written_to_the_parent_is_kept() {
     let project = MergeProject::new();

@@ -156,11 +156,10 @@ impl Project {
     pub fn environments_note(&self, inputs: &InputFiles, has_software: bool) -> Option<String> {
         let all = inputs.skipped_environments().iter().map(|path| path.strip_prefix(".").unwrap_or(path));
         let is_for_tests = |path: &Path| [".tox", ".nox"].iter().any(|name| path.ends_with(name));
-        let (node, python): (Vec<_>, Vec<_>) =
-            all.filter(|path| !is_for_tests(path)).partition(|path| path.ends_with("node_modules"));
-        if !python.is_empty() && !has_software {
-            return Some(format!("jobs do not get the environment {}; name it with --software", format_paths(python)));
+        let needed = Vec::from_iter(all.filter(|path| !is_for_tests(path)));
+        if needed.is_empty() || has_software {
+            return None;
         }
-        (!node.is_empty()).then(|| format!("jobs do not get {}; if they need it, add --input", format_paths(node)))
+        Some(format!("jobs do not get the environment {}; name it with --software", format_paths(needed)))
     }
 }

@@ -192,7 +192,8 @@ impl InputWalker<'_> {
         }
         let project = self.ignore_rules.project();
         if project.is_some() && !found.is_file() {
-            if is_environment(path) {
+            // Unlike the others, `node_modules` works at any path.
+            if is_environment(path) && !path.ends_with("node_modules") {
                 self.scan.skipped_environments.push(path.to_owned());
                 return Ok(());
             }

@@ -23,6 +23,14 @@ pub(crate) fn is_installed(dir: &Path) -> bool {
     ENVIRONMENT_MARKERS.iter().any(|marker| dir.join(marker).exists())
 }
 
+/// The environment that a path stands for. A `.venv` may be a file that names it (PEP 832).
+pub(crate) fn redirected(path: PathBuf) -> PathBuf {
+    if !path.ends_with(".venv") || !path.is_file() {
+        return path;
+    }
+    read_text(&path).map(|text| path.with_file_name("").join(text.lines().next().unwrap_or_default())).unwrap_or(path)
+}
+
 pub(crate) fn is_same(one: &Path, other: &Path) -> bool {
     one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
 }
@@ -42,7 +50,7 @@ pub(crate) fn active_environment(interpreter: Option<&Path>) -> Option<PathBuf> 
 
 /// The installed environment in which the user works on `dir`, if there is one.
 pub(crate) fn installed_for(dir: &Path, active: Option<&Path>) -> Option<PathBuf> {
-    let mut own = OWN_ENVIRONMENTS.iter().map(|name| dir.join(name)).filter(|prefix| is_installed(prefix));
+    let mut own = OWN_ENVIRONMENTS.iter().map(|name| redirected(dir.join(name))).filter(|prefix| is_installed(prefix));
     let Some(active) = active else { return own.next() };
     if let Some(prefix) = own.clone().find(|prefix| is_same(prefix, active)) {
         return Some(prefix);
@@ -57,15 +65,17 @@ pub(crate) fn installed_for(dir: &Path, active: Option<&Path>) -> Option<PathBuf
     own.next().or_else(|| belongs.then(|| active.to_owned()))
 }
 
+/// The value after a key such as `name:` in an environment file.
+pub(crate) fn value_in(file: &Path, key: &str) -> Option<String> {
+    let text = read_text(file).ok()?;
+    let value = text.lines().find_map(|line| line.strip_prefix(key))?.split(" #").next()?;
+    Some(value.trim().trim_matches(['"', '\'']).to_owned())
+}
+
 /// Whether the `name:` or `prefix:` of an environment file is that of this environment.
 fn names(file: &Path, prefix: &Path) -> bool {
-    let text = read_text(file).unwrap_or_default();
-    let value_of = |key: &str| {
-        let value = text.lines().find_map(|line| line.strip_prefix(key))?.split(" #").next()?;
-        Some(Path::new(value.trim().trim_matches(['"', '\''])))
-    };
-    value_of("name:").is_some_and(|name| prefix.file_name() == Some(name.as_os_str()))
-        || value_of("prefix:").is_some_and(|named| is_same(&file.with_file_name("").join(named), prefix))
+    value_in(file, "name:").is_some_and(|name| prefix.file_name() == Some(name.as_ref()))
+        || value_in(file, "prefix:").is_some_and(|named| is_same(&file.with_file_name("").join(named), prefix))
 }
 
 /// The lines of a requirements file that name a package unconditionally.
@@ -158,6 +168,7 @@ mod tests {
             ("environment.yml=name:\t'fit' .venv/pyvenv.cfg=", "fit", "fit"),
             ("environment.yml=prefix:\t../fit", "fit", "fit"),
             ("environment.yml=name:\tother", "fit", ""),
+            (".venv=../fit\r\n", "", "p/../fit"),
             ("poetry.lock=", "fit", "fit"),
             ("", "fit", ""),
         ] {
@@ -178,7 +189,7 @@ mod tests {
             ("pyproject.toml=[tool.ruff]", "", ""),
             ("requirements.txt=mkdocs-material\nsphinx>=7", "", "documentation"),
             ("pyproject.toml=[project]", "", "uv lock"),
-            ("pyproject.toml=[tool.poetry]", "", "poetry env info"),
+            ("pyproject.toml=[tool.poetry]", "", "poetry install"),
             ("pylock.toml=", "", "uv pip sync"),
             ("renv.lock=", "", "environment.yml"),
         ] {

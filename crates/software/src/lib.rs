@@ -6,6 +6,7 @@
 //! ```text
 //!   source        recognises what a path is
 //!   choice        chooses among the environments and files of a directory
+//!   run_line      follows `uv run` and the like in a command, and stands in for these tools in jobs
 //!   conda         solves an environment file;  requirements: reads pip's files
 //!   managers      has uv or pip install a project, a script or a requirements file;  pixi: the same for pixi
 //!   installed     collects an installed venv or conda environment
@@ -27,6 +28,7 @@ mod installed;
 mod managers;
 mod pixi;
 mod requirements;
+mod run_line;
 mod source;
 mod step;
 
@@ -39,6 +41,7 @@ use installed::InstalledEnvironment;
 use mutirao_client::files::bundle::SoftwareBundle;
 use mutirao_wire::project::ROOT_VARIABLE;
 use mutirao_wire::text::printable;
+pub use run_line::RunLine;
 use source::SoftwareSource;
 pub use step::{DownloadProgress, SoftwareReporter, StepDisplay};
 
@@ -58,6 +61,15 @@ pub struct SoftwareRequest<'a> {
     pub solve_again: bool,
     /// The directory of which each job has a copy. Jobs import the editable packages below it from that copy.
     pub project: Option<ProjectCopy<'a>>,
+    /// The line that decides the environment, instead of `path`.
+    pub run_line: Option<&'a RunLine>,
+}
+
+impl<'a> SoftwareRequest<'a> {
+    /// The root that jobs have in [`ROOT_VARIABLE`].
+    fn project_root(self) -> Option<&'a Path> {
+        if let Some(ProjectCopy::Project(root)) = self.project { Some(root) } else { None }
+    }
 }
 
 /// The canonical path of a directory that jobs get, and how they get it.
@@ -86,7 +98,15 @@ fn in_job(root: &Path, path: &Path) -> Option<String> {
 /// has an environment or describes software, or else the active environment. `None` if the jobs use the workers'
 /// programs.
 pub fn of_project(root: &Path, start: &Path) -> Option<PathBuf> {
-    choice::of_project(root, start, choice::active_environment(None).as_deref())
+    let found = choice::of_project(root, start, choice::active_environment(None).as_deref());
+    let is_nearer = |dir: &&Path| dir.starts_with(root) && Some(*dir) != found.as_deref();
+    let of_poetry = start.ancestors().take_while(is_nearer).find(|dir| poetry_environment(dir).is_some());
+    of_poetry.map(Path::to_owned).or(found)
+}
+
+/// The installed environment of a directory that is a project of Poetry, and of no other manager.
+fn poetry_environment(dir: &Path) -> Option<PathBuf> {
+    if dir.join("poetry.lock").exists() && !source::is_locked(dir) { run_line::poetry_environment(dir) } else { None }
 }
 
 /// A warning for a project without software, if it has a description that [`of_project`] has passed over.
@@ -101,10 +121,49 @@ pub fn prepare(request: SoftwareRequest<'_>, reporter: SoftwareReporter) -> io::
     if request.is_conda_file {
         return Ok(collect(&SoftwareSource::conda_file(request.path)?, request, reporter)?.0);
     }
+    let root = request.project.map(ProjectCopy::root);
+    if let Some(line) = request.run_line {
+        let mut line = line.clone();
+        let summary = line.summary();
+        let (environment, _process) = line.prepare(request, reporter)?;
+        let bundle = bundle_of(environment, request, reporter)?;
+        (reporter.line)(&printable(&format!("software: using the environment of `{summary}`")));
+        return line.add_launchers(bundle, root);
+    }
+    let (bundle, line) = choose(request, reporter)?;
+    line.add_launchers(bundle, root)
+}
+
+/// The run line that would choose the environment that a `source` has given.
+fn implied_line(source: &SoftwareSource, bundle: &SoftwareBundle) -> io::Result<RunLine> {
+    let plain = |tool, dir: &Path| RunLine::parse(tool, &["run"], dir).unwrap_or_default();
+    let is_script = matches!(source, SoftwareSource::Script(_));
+    let prefix = if is_script { source.path() } else { bundle.environment.as_deref().unwrap_or(source.path()) };
+    let dir = prefix.parent().unwrap_or(prefix);
+    let name = prefix.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    if let Some(manifest) = source::pixi_manifest_of(prefix) {
+        let mut line = plain("pixi", manifest.parent().unwrap_or(dir));
+        return line.choose_pixi_environment(&name).map(|()| line);
+    }
+    Ok(match source {
+        SoftwareSource::UvProject(project) => plain("uv", project),
+        SoftwareSource::Script(_) => RunLine::parse("uv", &["run", "--script", &name], dir).unwrap_or_default(),
+        SoftwareSource::CondaFile(file) => RunLine::for_conda(choice::value_in(file, "name:").into_iter()),
+        _ if prefix.join("conda-meta").exists() => RunLine::for_conda([name].into_iter()),
+        // Outside a project, `uv run` uses the directory's venv.
+        _ if name == ".venv" && !dir.join("pyproject.toml").exists() => plain("uv", dir),
+        _ => RunLine::default(),
+    })
+}
+
+/// Returns the bundle for the request's path, and the run line that it serves.
+fn choose(request: SoftwareRequest<'_>, reporter: SoftwareReporter) -> io::Result<(SoftwareBundle, RunLine)> {
     let described = SoftwareSource::at(request.path);
-    let is_named = !matches!(request.project, Some(ProjectCopy::Project(_)));
+    let is_named = request.project_root().is_none();
     if !request.path.is_dir() || is_named && choice::is_installed(request.path) {
-        return Ok(collect(&described?, request, reporter)?.0);
+        let source = described?;
+        let bundle = collect(&source, request, reporter)?.0;
+        return implied_line(&source, &bundle).map(|line| (bundle, line));
     }
     let dir = &request.path.canonicalize()?;
     let active = choice::active_environment(request.interpreter).map(|prefix| managers::without_overlays(&prefix));
@@ -114,11 +173,14 @@ pub fn prepare(request: SoftwareRequest<'_>, reporter: SoftwareReporter) -> io::
         Ok(SoftwareSource::Installed(_)) => true,
         _ => described.is_err() && source::is_locked(dir),
     };
-    let installed = if has_manager { None } else { choice::installed_for(dir, active.as_deref()) };
+    let of_poetry = poetry_environment(dir);
+    let installed =
+        if has_manager { None } else { of_poetry.clone().or_else(|| choice::installed_for(dir, active.as_deref())) };
     let warn = |text: String| (reporter.line)(&format!("warning: {text}"));
-    let (bundle, chosen) = match installed {
-        None => collect(&described?, request, reporter)?,
-        Some(own) => match (collect(&SoftwareSource::Installed(own.clone()), request, reporter), described) {
+    let from = |source: SoftwareSource| collect(&source, request, reporter).map(|collected| (collected, source));
+    let ((bundle, chosen), source) = match installed {
+        None => from(described?)?,
+        Some(own) => match (from(SoftwareSource::Installed(own.clone())), described) {
             (Ok(collected), file) => {
                 if let Some(warning) = file.ok().and_then(|file| differences(&file, &own)) {
                     warn(warning);
@@ -127,7 +189,7 @@ pub fn prepare(request: SoftwareRequest<'_>, reporter: SoftwareReporter) -> io::
             }
             (Err(error), Ok(file)) => {
                 warn(format!("jobs cannot get {}, so their packages may differ: {error}", shown(&own)));
-                collect(&file, request, reporter)?
+                from(file)?
             }
             (Err(error), Err(_)) => return Err(io::Error::other(format!("{}: {error}", shown(&own)))),
         },
@@ -135,7 +197,13 @@ pub fn prepare(request: SoftwareRequest<'_>, reporter: SoftwareReporter) -> io::
     let is_chosen = |active: &Path| bundle.environment.as_ref().is_some_and(|own| choice::is_same(own, active));
     let other = active.filter(|active| !is_chosen(active)).map(|it| format!(", not the active {}", shown(&it)));
     (reporter.line)(&format!("software: using {}{}", shown(&chosen), other.unwrap_or_default()));
-    Ok(bundle)
+    let line = match &source {
+        SoftwareSource::Installed(_) if of_poetry.is_some() => {
+            RunLine::parse("poetry", &["run"], dir).unwrap_or_default()
+        }
+        _ => implied_line(&source, &bundle)?,
+    };
+    Ok((bundle, line))
 }
 
 /// A warning if the environment at `prefix` may not be what its project's `file` describes.
@@ -165,10 +233,7 @@ fn collect(
     reporter: SoftwareReporter,
 ) -> io::Result<(SoftwareBundle, PathBuf)> {
     let cache = &BundleCache::for_current_user()?;
-    let named_root = match request.project {
-        Some(ProjectCopy::Project(root)) => Some(root),
-        _ => None,
-    };
+    let named_root = request.project_root();
     let mut environment = match source {
         SoftwareSource::CondaFile(file) => return Ok((conda::prepare(file, request, reporter)?, file.clone())),
         SoftwareSource::Installed(prefix) => match source::pixi_manifest_of(prefix) {
@@ -177,23 +242,32 @@ fn collect(
         },
         SoftwareSource::UvProject(dir) => managers::uv_project(dir, cache, reporter)?,
         SoftwareSource::PixiProject(manifest) => pixi::locked(manifest, named_root, reporter)?,
-        SoftwareSource::Script(file) => managers::script(file, request.solve_again, reporter)?,
+        SoftwareSource::Script(file) => managers::script(file, None, request.solve_again, reporter)?,
         SoftwareSource::Requirements(file) => managers::requirements(file, request, cache, reporter)?,
     };
-    if let Some(file) = request.variables_from {
-        environment.variables = EnvironmentFile::read(file, None)?.variables;
-    }
-    environment.project = request.project.map(|project| project.root().to_owned());
     if let Some((active, own)) = choice::active_environment(request.interpreter).zip(environment.origin.as_ref()) {
         environment.overlays = managers::uv_overlays(&active, own);
+        environment.overlays.retain(|site| managers::adds_packages(site));
     }
-    request.python.map_or(Ok(()), |wanted| environment.expect_python(wanted))?;
-    let mut bundle = environment.bundle(cache, reporter)?;
     let chosen = match (&environment.origin, source) {
         (Some(own), _) if choice::is_same(own, &environment.prefix) => own.clone(),
         (_, SoftwareSource::UvProject(dir)) => source::uv_workspace(dir).unwrap_or(dir).join("uv.lock"),
         _ => source.path().to_owned(),
     };
+    Ok((bundle_of(environment, request, reporter)?, chosen))
+}
+
+fn bundle_of(
+    mut environment: InstalledEnvironment,
+    request: SoftwareRequest<'_>,
+    reporter: SoftwareReporter,
+) -> io::Result<SoftwareBundle> {
+    if let Some(file) = request.variables_from {
+        environment.variables = EnvironmentFile::read(file, None)?.variables;
+    }
+    environment.project = request.project.map(|project| project.root().to_owned());
+    request.python.map_or(Ok(()), |wanted| environment.expect_python(wanted))?;
+    let mut bundle = environment.bundle(&BundleCache::for_current_user()?, reporter)?;
     bundle.environment = environment.origin;
-    Ok((bundle, chosen))
+    Ok(bundle)
 }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Output, Stdio};
 use std::{env, fs, io};
 
 use mutirao_os::fingerprints::find_program;
@@ -13,7 +13,7 @@ use mutirao_os::remove_all;
 use mutirao_wire::batch::digest;
 
 use crate::cache::BundleCache;
-use crate::choice::{is_installed, is_same};
+use crate::choice::{is_installed, is_same, redirected};
 use crate::conda::environment_file::{package_name, read_text};
 use crate::installed::{InstalledEnvironment, pins_in};
 use crate::requirements::PipRequirements;
@@ -62,7 +62,7 @@ pub(crate) fn uv_project(
     reporter: SoftwareReporter,
 ) -> io::Result<InstalledEnvironment> {
     let name = env::var_os("UV_PROJECT_ENVIRONMENT").unwrap_or(".venv".into());
-    let own = uv_workspace(dir).unwrap_or(dir).join(name);
+    let own = redirected(uv_workspace(dir).unwrap_or(dir).join(name));
     let uv = |prefix: &Path, what: &str, arguments: &[&str]| {
         reporter.run(what, command_for("uv", dir)?.args(arguments).env("UV_PROJECT_ENVIRONMENT", prefix))
     };
@@ -86,7 +86,7 @@ pub(crate) fn uv_project(
     {
         sync.extend(["--python", found.trim()]);
     }
-    uv(&private, "installing the locked packages", &sync)?;
+    uv(&private, "preparing the locked packages", &sync)?;
     let mut environment = InstalledEnvironment::at(&private)?;
     if own.exists() {
         let advice = "run `uv sync`, or name that directory to send it as it is";
@@ -102,11 +102,20 @@ pub(crate) fn uv_project(
 /// other environment.
 fn uv_layers(prefix: &Path) -> Vec<PathBuf> {
     let sites = InstalledEnvironment::at(prefix).map(|environment| environment.sites()).unwrap_or_default();
-    let Some(hook) = sites.iter().find_map(|site| read_text(&site.join("_uv_ephemeral_overlay.pth")).ok()) else {
+    if !sites.iter().any(|site| site.join("_uv_ephemeral_overlay.pth").exists()) {
         return Vec::new();
-    };
-    let named = hook.split('"').filter(|text| text.starts_with('/')).filter_map(|site| fs::canonicalize(site).ok());
-    sites.into_iter().chain(named).collect()
+    }
+    // That file is code, so only Python knows its paths.
+    let search_path = "import json, sys; print(json.dumps(sys.path))";
+    let printed = Command::new(prefix.join("bin/python")).args(["-I", "-c", search_path]).stdin(Stdio::null()).output();
+    let last_line =
+        |printed: Output| serde_json::from_slice(printed.stdout.trim_ascii().rsplit(|it| *it == b'\n').next()?).ok();
+    let entries: Vec<PathBuf> = printed.ok().and_then(last_line).unwrap_or_default();
+    entries
+        .into_iter()
+        .filter(|entry| entry.ends_with("site-packages"))
+        .filter_map(|site| site.canonicalize().ok())
+        .collect()
 }
 
 /// The environment to which `uv run --with` has added the one at `prefix`, or else `prefix` itself.
@@ -120,21 +129,31 @@ pub(crate) fn uv_overlays(active: &Path, prefix: &Path) -> Vec<PathBuf> {
     let mut sites = uv_layers(active);
     let own = sites.iter().position(|site| site.ancestors().any(|dir| is_same(dir, prefix)));
     sites.truncate(own.unwrap_or(0));
-    sites.retain(|site| pins_in(site).any(|pin| !SENT_WITH_CALLS.contains(&&*package_name(&pin))));
+    sites.retain(|site| pins_in(site).next().is_some());
     sites
 }
 
-/// The environment that `uv run` would use for a script with inline metadata.
-pub(crate) fn script(file: &Path, solve_again: bool, reporter: SoftwareReporter) -> io::Result<InstalledEnvironment> {
+/// Whether a site-packages directory has more than what calls bring along anyway.
+pub(crate) fn adds_packages(site: &Path) -> bool {
+    pins_in(site).any(|pin| !SENT_WITH_CALLS.contains(&&*package_name(&pin)))
+}
+
+/// The environment that `uv run` would use for a script with inline metadata, with a `python` option.
+pub(crate) fn script(
+    file: &Path,
+    python: Option<&String>,
+    solve_again: bool,
+    reporter: SoftwareReporter,
+) -> io::Result<InstalledEnvironment> {
     let dir = file.parent().unwrap_or(file);
     let mut sync = command_for("uv", dir)?;
-    sync.args(["sync", "--script"]).arg(file);
+    sync.args(["sync", "--script"]).arg(file).args(python);
     if Path::new(&[file.as_os_str(), "lock".as_ref()].join(".".as_ref())).exists() {
         sync.arg("--locked");
     } else if solve_again {
         sync.arg("--upgrade");
     }
-    reporter.run("installing the script's packages", &mut sync)?;
+    reporter.run("preparing the script's packages", &mut sync)?;
     let python = reporter
         .run("finding the environment", command_for("uv", dir)?.args(["python", "find", "--script"]).arg(file))?;
     InstalledEnvironment::at(Path::new(python.trim()).ancestors().nth(2).unwrap_or(dir))

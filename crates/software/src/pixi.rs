@@ -50,12 +50,25 @@ pub(crate) fn locked(
     root: Option<&Path>,
     reporter: SoftwareReporter,
 ) -> io::Result<InstalledEnvironment> {
-    let mut options = vec!["--locked"];
-    let name = env::var("PIXI_ENVIRONMENT_NAME").unwrap_or("default".into());
-    if env::var_os("PIXI_PROJECT_MANIFEST").is_some_and(|active| is_same(manifest, active.as_ref())) {
-        options.extend(["--environment", &name]);
+    prepared(manifest, &["--locked", "--environment", &active_name(manifest)], root, reporter)
+}
+
+/// The name of the project's environment that is active in this terminal, or else of the default one.
+pub(crate) fn active_name(manifest: &Path) -> String {
+    match env::var_os("PIXI_PROJECT_MANIFEST").zip(env::var("PIXI_ENVIRONMENT_NAME").ok()) {
+        Some((active, name)) if is_same(manifest, active.as_ref()) => name,
+        _ => "default".to_owned(),
     }
-    let active = PixiActivation::of(manifest, &options, "installing the packages of pixi.lock", reporter)?;
+}
+
+/// The environment that pixi installs for these options of `pixi run`.
+pub(crate) fn prepared(
+    manifest: &Path,
+    options: &[&str],
+    root: Option<&Path>,
+    reporter: SoftwareReporter,
+) -> io::Result<InstalledEnvironment> {
+    let active = PixiActivation::of(manifest, options, "checking the environment against pixi.lock", reporter)?;
     let prefix = active.get("CONDA_PREFIX").ok_or_else(|| io::Error::other("pixi did not name its environment"))?;
     let prefix = PathBuf::from(prefix);
     // The project has only a link to a detached environment.

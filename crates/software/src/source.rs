@@ -11,8 +11,7 @@ const EXPECTED: &str = "expected a uv or pixi project, a requirements.txt, a scr
 
 const WITHOUT_LOCK_FILE: &str =
     "the project has no lock file; run `uv lock`, or name the directory of its installed environment";
-const POETRY: &str = "Poetry's files are not read; run `poetry install`, and name the directory that `poetry env info \
-    --path` prints with --software";
+const POETRY: &str = "Poetry has no environment for the project, or is not on the PATH; run `poetry install`";
 
 /// The files of other tools that describe software, each with what the user can do.
 const OTHER_FILES: [(&str, &str); 6] = [
@@ -20,7 +19,7 @@ const OTHER_FILES: [(&str, &str); 6] = [
     ("pylock.toml", "pylock.toml is not read; install it in .venv with `uv venv && uv pip sync pylock.toml`"),
     ("pdm.lock", "PDM's files are not read; install them in .venv with `pdm install`"),
     ("Pipfile", "a Pipfile is not read; name the directory that `pipenv --venv` prints with --software"),
-    ("renv.lock", "renv's packages cannot be sent; list them in an environment.yml"),
+    ("renv.lock", "renv.lock is not read, so workers need R; to send R too, list it in an environment.yml"),
     ("setup.py", "setup.py is not read; install the project in .venv, or activate its environment"),
 ];
 
@@ -152,7 +151,7 @@ pub(crate) fn uv_workspace(project: &Path) -> Option<&Path> {
     project.ancestors().find(|dir| dir.join("uv.lock").exists() && is_workspace(dir))
 }
 
-fn pixi_project(dir: &Path) -> Option<SoftwareSource> {
+pub(crate) fn pixi_project(dir: &Path) -> Option<SoftwareSource> {
     let name =
         if has_tool_table(dir, &["pixi"]) && !dir.join("pixi.toml").exists() { "pyproject.toml" } else { "pixi.toml" };
     dir.join(name).exists().then(|| SoftwareSource::PixiProject(dir.join(name)))
@@ -205,8 +204,8 @@ mod tests {
             ("list.txt=numpy=2.0=py312_0", "list.txt", "CondaFile"),
             ("list.txt=numpy>=2\nsix==1\n--index-url=x", "list.txt", "Requirements"),
             ("train.py=", "train.py", "no inline metadata"),
-            ("poetry.lock=", "poetry.lock", "poetry env info"),
-            ("pyproject.toml=[project] poetry.lock=", ".", "poetry env info"),
+            ("poetry.lock=", "poetry.lock", "poetry install"),
+            ("pyproject.toml=[project] poetry.lock=", ".", "poetry install"),
             ("pylock.dev.toml=", "pylock.dev.toml", "uv pip sync"),
             ("notes.md=", "notes.md", "expected a uv"),
         ] {

@@ -49,7 +49,21 @@ impl SoftwareReporter {
         command: &mut Command,
         measure: &(dyn Fn() -> Option<DownloadProgress> + Sync),
     ) -> io::Result<String> {
-        let output = thread::scope(|scope| {
+        match self.during(what, measure, || command.stdin(Stdio::null()).output()) {
+            Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+            Ok(output) => Err(io::Error::other(format!("{what} failed:\n{}", error_output(&output)))),
+            Err(error) => Err(io::Error::other(format!("cannot run {}: {error}", command.get_program().display()))),
+        }
+    }
+
+    /// Shows a step's progress while `work` runs.
+    pub(crate) fn during<T>(
+        self,
+        what: &str,
+        measure: &(dyn Fn() -> Option<DownloadProgress> + Sync),
+        work: impl FnOnce() -> T,
+    ) -> T {
+        thread::scope(|scope| {
             let (_running, ended) = bounded::<()>(0);
             scope.spawn(move || {
                 let show = (self.step)(what);
@@ -57,13 +71,8 @@ impl SoftwareReporter {
                     show(measure);
                 }
             });
-            command.stdin(Stdio::null()).output()
-        });
-        match output {
-            Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-            Ok(output) => Err(io::Error::other(format!("{what} failed:\n{}", error_output(&output)))),
-            Err(error) => Err(io::Error::other(format!("cannot run {}: {error}", command.get_program().display()))),
-        }
+            work()
+        })
     }
 }
 

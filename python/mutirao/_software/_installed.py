@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import csv
 import functools
+import hashlib
 import json
 import os
 import re
@@ -163,6 +164,17 @@ def metadata_for(modules: list[Path]) -> dict[str, bytes]:
     return files
 
 
+def content_of(name: str, source: Path) -> tuple[bytes, bool]:
+    """Stands for what `write_wheel` makes of a file."""
+    digest = hashlib.sha256()
+    with source.open("rb", buffering=0) as file:
+        if ".data/scripts/" in name:
+            digest.update(_INTERPRETER.sub(b"#!python\n", file.read()))
+        while block := file.read(1 << 18):
+            digest.update(block)
+        return digest.digest(), bool(os.fstat(file.fileno()).st_mode & 0o100)
+
+
 def write_wheel(path: Path, files: Mapping[str, Path | bytes]) -> None:
     """Equal files give equal bytes, so that workers find the wheel in their caches."""
     with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as wheel:
@@ -175,6 +187,6 @@ def write_wheel(path: Path, files: Mapping[str, Path | bytes]) -> None:
                     entry.write(_INTERPRETER.sub(b"#!python\n", source.read_bytes()))
                 else:
                     with source.open("rb") as file:
-                        shutil.copyfileobj(file, entry)
+                        shutil.copyfileobj(file, entry, 1 << 20)
             is_program = isinstance(source, Path) and source.stat().st_mode & 0o100
             wheel.getinfo(name).external_attr = (0o100755 if is_program else 0o100644) << 16

@@ -14,6 +14,7 @@ import json
 import os
 import re
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Union
 
@@ -40,6 +41,9 @@ _IN_JOB = (
     "for path in [root + {0!a}] if os.path.exists(root + {1!a})])(__import__('os'))"
 )
 
+# A line of a `.pth` file for both copies. A path line would come before it, because Python 3.15 runs code lines last.
+_IN_JOB_FIRST = "import sys; sys.path += {0} + [sys.prefix + {1!a}]"
+
 
 class Snapshot:
     def __init__(self, has_python_2: bool, withheld: set[Path], job_root: Path | None) -> None:
@@ -50,13 +54,14 @@ class Snapshot:
         self._withheld = withheld
         self.left_out: set[str] = set()
         self._python_tag = "py2" if has_python_2 else "py3"
-        self.wheels: list[Path] = []
+        self.wheels: dict[str, Files] = {}
         self.programs: set[str] = set()
         self.roots: list[dict[str, Any]] = []
 
     def add_site(self, site: Path, wanted: set[Path]) -> Files:
         """Packs each package that has some of the `wanted` files. Returns those that belong to no package."""
-        loose = {path for path in wanted if site in path.parents}
+        start = os.path.join(site, "")
+        loose = {path for path in wanted if str(path).startswith(start)}
         for package in map(Package, sorted(site.glob("*.dist-info"))):
             if package.info / "RECORD" in wanted and package.version and (package.text("WHEEL") or package.project):
                 files = package.files()
@@ -84,7 +89,7 @@ class Snapshot:
         self.add_wheel(package.wheel_name(), _without_urls(files))
 
     def add_wheel(self, name: str, files: Files) -> None:
-        self.wheels.append(_wheels.packed(name.replace("-py3-none-", f"-{self._python_tag}-none-"), files))
+        self.wheels[name.replace("-py3-none-", f"-{self._python_tag}-none-")] = files
 
     def _relocate(self, files: Files, hooks: list[str], name: str, project: Path | None) -> None:
         """Rewrites the paths in these hooks, and records the sources that they point to."""
@@ -117,8 +122,9 @@ class Snapshot:
             return f"({in_job[found[2]]} + [{code}])[0]" if found[2] in in_job else code
 
         def in_list(found: re.Match[str]) -> str:
-            line = f"../../../projects/{targets[found[0]]}" if found[0] in targets else found[0]
-            return f"import sys; sys.path += {in_job[found[0]]}\n{line}" if found[0] in in_job else line
+            if found[0] in in_job:
+                return _IN_JOB_FIRST.format(in_job[found[0]], f"/projects/{targets[found[0]]}")
+            return f"../../../projects/{targets[found[0]]}" if found[0] in targets else found[0]
 
         for hook, text in texts.items():
             text = _QUOTED_PATH.sub(in_code, text)
@@ -176,11 +182,10 @@ def _answer(request: dict[str, Any]) -> dict[str, Any]:
         files[f"{_LOOSE}.dist-info/WHEEL"] = b"Wheel-Version: 1.0\nRoot-Is-Purelib: true\n"
         files[f"{_LOOSE}.dist-info/RECORD"] = b""
         snapshot.add_wheel(f"{_LOOSE}-py3-none-any.whl", files)
-    # pip may be among the environment's own packages.
-    sys.path += request["sites"]
+    with ThreadPoolExecutor(min(os.cpu_count() or 1, 8)) as threads:
+        wheels = list(threads.map(_wheels.packed, snapshot.wheels, snapshot.wheels.values()))
     return {
-        "wheels": list(map(str, snapshot.wheels)),
-        "pip": str(_wheels.installer()) if request["needs_pip"] and snapshot.wheels else None,
+        "wheels": list(map(str, wheels)),
         "programs": sorted(snapshot.programs),
         "roots": snapshot.roots,
         "withheld": sorted(snapshot.left_out),

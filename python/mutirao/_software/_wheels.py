@@ -23,7 +23,7 @@ from . import _installed
 
 # How many collections and installations the cache keeps, and how many wheels of each installed package.
 KEPT = 32
-_KEPT_BUILDS = 8
+_KEPT_BUILDS = 16
 
 
 def installer() -> Path:
@@ -34,10 +34,23 @@ def installer() -> Path:
 
 
 def packed(name: str, files: Mapping[str, Path | bytes]) -> Path:
-    """The wheel with this file name and content. It is written again only if a file has changed."""
-    key = name, [(inside, mark_of(file) if isinstance(file, Path) else file) for inside, file in sorted(files.items())]
+    """The wheel with this file name and content. It is written once, whichever environments have these files."""
     builds = cache() / ".packed" / name.partition("-")[0]
-    return cached(builds, _KEPT_BUILDS, key, lambda place: _installed.write_wheel(place / name, files)) / name
+
+    def key(describe: Callable[[str, Path], object]) -> object:
+        entries = sorted(files.items())
+        return name, [(inside, describe(inside, file) if isinstance(file, Path) else file) for inside, file in entries]
+
+    def fill(place: Path) -> None:
+        contents = key(_installed.content_of)
+        wheel = cached(builds, _KEPT_BUILDS, contents, lambda new: _installed.write_wheel(new / name, files)) / name
+        try:
+            os.link(wheel, place / name)
+        except OSError:
+            shutil.copy(wheel, place)
+
+    # Reading the files is avoided while their metadata stays the same.
+    return cached(builds, _KEPT_BUILDS, key(lambda _, file: mark_of(file)), fill) / name
 
 
 def mark_of(path: Path) -> object:

@@ -152,7 +152,7 @@ pub(crate) fn run(mut args: EachArgs) -> CliResult {
     if !args.dry_run {
         args.job.target_dependency_master(&mut args.request.to)?;
     }
-    args.job.find_project()?;
+    args.job.find_project(args.inputs.command.as_slice())?;
     args.output_dir = args.output_dir.map(|dir| args.job.project.locate(&dir));
     args.job.complete(&mut args.files.input, &args.files.dataset).map_err(CommandError::usage)?;
     let discards = Vec::from_iter(args.files.discard.iter().map(PathBuf::from));
@@ -197,7 +197,7 @@ fn run_round(
     }
     let mut transaction = Transaction::open(files);
     if args.job.bundle.is_none() {
-        args.job.prepare_software(args.inputs.command.as_slice(), &args.files.input)?;
+        args.job.prepare_software(&args.files.input)?;
     }
     let args = &*args;
     let dir = args.directory(&paths)?;

@@ -19,11 +19,10 @@ use mutirao_client::engine::{BatchMode, BatchPlan, PlanSettings, long_output_set
 use mutirao_client::files::bundle::SoftwareBundle;
 use mutirao_client::project::Project;
 use mutirao_client::waiting::record_of;
-use mutirao_software::{ProjectCopy, SoftwareRequest};
+use mutirao_software::{ProjectCopy, RunLine, SoftwareRequest};
 use mutirao_wire::batch::digest;
 use mutirao_wire::option_table::{JOB_OPTIONS, appended_identity};
 use mutirao_wire::setup::SetupSpec;
-use mutirao_wire::shell;
 use mutirao_wire::stable_text::{StableText, format_stable};
 use mutirao_wire::time::exact_duration_text;
 use mutirao_wire::{After, JobId, JobOptions, MAX_JOB_TIME, RecordsQuery, ServiceName, Submit};
@@ -96,6 +95,10 @@ pub(crate) struct JobSettings {
     #[arg(long, requires = "environment")]
     solve_again: bool,
 
+    /// The part of the command that decides the software of `--project`.
+    #[arg(skip)]
+    run_line: Option<Box<RunLine>>,
+
     /// What [`JobSettings::prepare_software`] has made.
     #[arg(skip)]
     pub(crate) bundle: Option<Box<SoftwareBundle>>,
@@ -121,15 +124,20 @@ impl JobSettings {
         Ok(())
     }
 
-    /// Finds the project of `--project`, and its software unless an option names some.
-    pub(crate) fn find_project(&mut self) -> CliResult<()> {
+    /// Finds the project of `--project`, and its software unless an option names some. `command` is what the jobs run, if
+    /// it is known.
+    pub(crate) fn find_project(&mut self, command: &[String]) -> CliResult<()> {
         self.project.find()?;
         let Some(project) = self.project.get() else { return Ok(()) };
         for path in self.software.iter_mut().chain(&mut self.conda) {
             *path = project.at_root(path);
         }
         if self.software.is_none() && self.conda.is_none() {
-            self.software = mutirao_software::of_project(&project.root, &project.directory());
+            self.run_line = RunLine::find(command, &project.directory()).map(Box::new);
+            self.software = match self.run_line {
+                Some(_) => Some(project.directory()),
+                None => mutirao_software::of_project(&project.root, &project.directory()),
+            };
             if self.software.is_none()
                 && let Some(warning) = mutirao_software::why_project_has_none(&project.root, &project.directory())
             {
@@ -184,24 +192,16 @@ impl JobSettings {
         self.inherit_env.get_or_insert(false);
     }
 
-    /// Builds the bundle if `--software` or `--conda` was given. `command` is what the jobs run, if it is known, and
-    /// `inputs` are the paths of `--input`.
-    pub(crate) fn prepare_software(&mut self, command: &[String], inputs: &[PathBuf]) -> Result<(), String> {
+    /// Builds the bundle if `--software` or `--conda` was given. `inputs` are the paths of `--input`.
+    pub(crate) fn prepare_software(&mut self, inputs: &[PathBuf]) -> Result<(), String> {
         let Some(path) = self.software.as_ref().or(self.conda.as_ref()) else { return Ok(()) };
         let option = if self.conda.is_some() { "--conda" } else { "--software" };
-        let words = shell::words(command.iter().map(String::as_str));
-        let launchers = ["uv", "pixi", "poetry", "pdm", "hatch", "pipenv"];
-        if let Some(tool) = launchers.into_iter().find(|it| shell::words_after(&words, it).any(|next| next == "run")) {
-            eprintln!(
-                "warning: leave out `{tool} run`: {} activates the environment, and workers may lack {tool}",
-                if self.project.get().is_some() { "--project" } else { option }
-            );
-        }
         let here = inputs.iter().find(|input| input.components().eq([Component::CurDir]));
         let here = here.and_then(|input| input.canonicalize().ok());
         let project = self.project.get().map(|project| ProjectCopy::Project(&project.root));
         let bundle = software::prepare(SoftwareRequest {
             project: project.or(here.as_deref().map(ProjectCopy::Input)),
+            run_line: self.run_line.as_deref(),
             ..software::request(path, self.conda.is_some(), self.solve_again)
         });
         let option = if path.is_absolute() && self.project.get().is_some() { "the software of" } else { option };

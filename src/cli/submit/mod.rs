@@ -187,12 +187,12 @@ pub(crate) fn run(mut args: SubmitArgs) -> CliResult {
     if args.target.as_ref().is_some_and(|target| !target.is_shell()) {
         args.job.expect_other_service();
     }
-    args.job.find_project()?;
+    args.job.find_project(&args.command)?;
     args.job.complete(&mut args.files.input, &args.files.dataset).map_err(CommandError::usage)?;
     let mut outside = OutsideOptions::new(args.job.project.get(), args.files.typed_paths(), &args.discard.discard);
     args.enter_project()?;
     check_patterns(&args.job.take).map_err(CommandError::usage)?;
-    args.job.prepare_software(&args.command, &args.files.input)?;
+    args.job.prepare_software(&args.files.input)?;
     let can_repeat = args.can_repeat();
     loop {
         let origin = JobOrigin::here(args.job.project.get(), args.is_private(), &args.job.options());

@@ -43,6 +43,37 @@ pub fn possible_paths(line: &str, with_overwritten: bool) -> Vec<String> {
     paths
 }
 
+/// Splits a line into its simple commands, and those into words without their quotes. Comments are left out.
+pub fn simple_commands(line: &str) -> Vec<Vec<String>> {
+    let mut commands = Vec::new();
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
+    let mut chars = line.chars().chain(['\n']).peekable();
+    while let Some(ch) = chars.next() {
+        match (ch, quote) {
+            _ if quote == Some(ch) => quote = None,
+            ('\'' | '"', None) => {
+                word.get_or_insert_default();
+                quote = Some(ch);
+            }
+            ('\\', None) => match chars.next() {
+                Some('\n') | None => {}
+                Some(escaped) => word.get_or_insert_default().push(escaped),
+            },
+            ('#', None) if word.is_none() => while chars.next_if(|next| *next != '\n').is_some() {},
+            (_, None) if ends_word(ch, "<>") => {
+                words.extend(word.take());
+                if (ch == '\n' || CONTROL.contains(ch)) && !words.is_empty() {
+                    commands.push(std::mem::take(&mut words));
+                }
+            }
+            _ => word.get_or_insert_default().push(ch),
+        }
+    }
+    commands
+}
+
 /// Splits a line into words as a shell does, and removes its quotes. Targets of `>` are included only if
 /// `with_overwritten` is set.
 pub(super) fn unquoted_words(line: &str, with_overwritten: bool) -> Vec<String> {
@@ -77,6 +108,12 @@ pub(super) fn unquoted_words(line: &str, with_overwritten: bool) -> Vec<String> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn simple_commands_end_at_unquoted_operators() {
+        let found = simple_commands("cd 'a b' && uv run --with='x>1' \\\n '' a\\;b>out # it's\n(c)");
+        assert_eq!(found, [&["cd", "a b"][..], &["uv", "run", "--with=x>1", "", "a;b", "out"], &["c"]]);
+    }
 
     #[test]
     fn words_lose_their_quotes_and_all_operators_but_redirections_of_output() {

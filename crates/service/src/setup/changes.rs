@@ -63,12 +63,19 @@ fn entry_hash(path: &Path, value: u64) -> u64 {
 #[derive(Debug, Default)]
 pub(super) struct ChangeWatcher {
     events: Option<Inotify>,
+    /// Whether a file may have been written through a hard link elsewhere, since the last scan that found no change.
+    pub(super) is_suspected: bool,
 }
 
 impl ChangeWatcher {
+    /// Whether it is certain that nothing has been written through these directories since the last scan.
+    pub(super) fn is_quiet(&self) -> bool {
+        self.events.as_ref().is_some_and(|events| events.stays_empty(Duration::ZERO))
+    }
+
     /// Whether `top` still has the `expected` fingerprint.
     pub(super) fn is_unchanged(&mut self, top: &Path, expected: u64) -> bool {
-        if self.events.as_ref().is_some_and(|events| events.stays_empty(Duration::ZERO)) {
+        if self.is_quiet() && !self.is_suspected {
             return true;
         }
         let writes = MODIFY | CLOSE_WRITE | ATTRIB | NAME_CHANGES | MOVE_SELF;
@@ -76,7 +83,9 @@ impl ChangeWatcher {
         // Without inotify, or if the user has run out of watches, fall back to scanning all files on every check.
         let watch = |dir: &Path| _ = self.events.take_if(|events| events.add(dir, writes).is_none());
         let is_same = fingerprint(top, watch).is_ok_and(|found| found == expected);
-        if !is_same {
+        if is_same {
+            self.is_suspected = false;
+        } else {
             self.events = None;
         }
         is_same

@@ -21,8 +21,8 @@ pub struct JobCondaEnv {
     pub(crate) method: String,
     /// The bundle of packages. Set when the inputs have arrived.
     pub(crate) bundle: OnceLock<Arc<dyn LocalDataset>>,
-    /// A digest of the bundle that includes editable projects by name only, so that editing their code does not change
-    /// it.
+    /// A digest of the bundle that includes editable projects and launchers by name only, so that editing them does not
+    /// change it.
     base: OnceLock<String>,
     /// Keeps an existing installation from being evicted until the job runs. It is set if the job relies on that
     /// installation and has skipped fetching its inputs.
@@ -36,6 +36,8 @@ pub(crate) struct CondaInstallation {
     /// The installation's directory, from [`SetupLease::dir`].
     pub(crate) dir: PathBuf,
     pub(crate) number: u64,
+    /// The package store, if the installation may have links into it.
+    pub(crate) store: Option<PathBuf>,
     /// The sandbox violations of the post-link scripts.
     pub(crate) violations: Vec<mutirao_process::sandbox::SandboxViolation>,
     pub(crate) products: Arc<super::SetupProducts>,
@@ -59,6 +61,7 @@ impl JobCondaEnv {
         let packages = files.filter(|(path, _)| !path.ends_with("/micromamba") && !path.starts_with(&projects));
         let lines = packages.map(|(path, hash)| match path.split_once("-0.editable-") {
             Some((release, _)) => format!("{}\n", release.rsplit_once('-').unwrap_or_default().0),
+            None if path.starts_with(&format!("{BUNDLE}/launchers/")) => format!("{path}\n"),
             None => format!("{path} {hash}\n"),
         });
         self.base.get_or_init(|| contents::digest_of(String::from_iter(lines).as_bytes()));

@@ -26,6 +26,7 @@ impl SetupCache {
     /// The age, size and name of each directory, newest first.
     fn list_dirs(&self) -> Vec<((Duration, u64), OsString)> {
         let entries = fs::read_dir(&self.cache_dir).into_iter().flatten().flatten();
+        let entries = entries.filter(|entry| entry.file_name() != super::packages::STORE);
         let mut dirs = Vec::from_iter(entries.map(|entry| (contents::age_and_bytes(&entry.path()), entry.file_name())));
         dirs.sort_by_key(|((age, _), _)| *age);
         dirs
@@ -43,6 +44,7 @@ impl SetupCache {
                 self.delete(&name);
             }
         }
+        self.drop_unused_packages();
     }
 
     /// Evicts directories until `bytes` are free. Does nothing if evicting all of them would not be enough.
@@ -82,6 +84,7 @@ impl SetupCache {
                 return;
             }
             self.delete(name);
+            self.drop_unused_packages();
             unused.pop();
         }
     }

@@ -12,6 +12,7 @@
 //!   setups/FAMILY-N/succeeded      the digest of the inputs, and the fingerprint of `files` after the setup
 //!   setups/FAMILY-N/doubts.json    the setup's sandbox violations
 //!   setups/FAMILY-N/spares         copies for the next jobs
+//!   setups/packages                the unpacked packages that environments share
 //! ```
 //!
 //! Everything here can be recreated. The run for which a directory is prepared is not persisted.
@@ -24,6 +25,7 @@ mod changes;
 mod contents;
 mod environment;
 mod eviction;
+mod packages;
 mod products;
 
 use std::collections::{HashSet, VecDeque};
@@ -42,6 +44,7 @@ use mutirao_process::sandbox::SandboxViolation;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::stable_text::format_stable;
+pub(crate) use packages::ChangeCause;
 pub(crate) use products::SetupProducts;
 
 use crate::Failure;

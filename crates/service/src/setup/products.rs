@@ -127,6 +127,24 @@ impl SetupProducts {
             && (is_sandboxed || locked(&self.watch).is_unchanged(&self.dir, self.fingerprint))
     }
 
+    /// Whether the directory has links into the package store.
+    pub(super) fn has_packages(&self) -> bool {
+        self.roots.iter().any(|root| root == Path::new(super::packages::STORE))
+    }
+
+    pub(super) fn is_quiet(&self) -> bool {
+        locked(&self.watch).is_quiet()
+    }
+
+    /// Makes the next check look at every file.
+    pub(super) fn suspect(&self) {
+        locked(&self.watch).is_suspected = true;
+    }
+
+    pub(super) fn is_suspected(&self) -> bool {
+        locked(&self.watch).is_suspected
+    }
+
     /// Names one change since the setup, formatted as ` ("PATH")`: a new or modified file, or else a directory from
     /// which a file was deleted. Empty if no change is found.
     pub(crate) fn describe_change(&self) -> String {

@@ -55,8 +55,13 @@ use self::start::{PreparedCommand, build_command, build_run_command};
 use self::stubs::ProgramStubs;
 use super::{Context, Failure, STOP_GRACE, Service, parse_params};
 
-/// The bash script that installs a software bundle. Its first lines say how it is used.
-pub const CONDA_INSTALLER: &str = include_str!("conda/install.sh");
+/// The bash script that installs a software bundle. The first lines of `install.sh` say how it is used.
+pub const CONDA_INSTALLER: &str = concat!(
+    "IFS= read -r -d '' link_wheels <<'END'\n",
+    include_str!("conda/link_wheels.py"),
+    "END\n",
+    include_str!("conda/install.sh")
+);
 
 /// How long to wait before reporting that SIGTERM killed a job. If the worker itself gets SIGTERM in that time, it
 /// returns the job to its master instead of failing it.

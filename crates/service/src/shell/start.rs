@@ -178,6 +178,10 @@ impl ShellService {
             {
                 command.env(conda::activation::FILES_COPY, &files.dir);
             }
+            // A speculative attempt is sandboxed, but has the installation of its user's other jobs.
+            if let Some((sandbox_dirs, store)) = sandbox_dirs.as_mut().zip(installed.store.as_ref()) {
+                sandbox_dirs.spec.allow_read(store);
+            }
             conda::activation::apply(
                 &installed.dir,
                 &mut command,

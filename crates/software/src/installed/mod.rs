@@ -230,7 +230,7 @@ impl InstalledEnvironment {
         let has_own_pip = is_conda && conda.has("pip");
         let wheels = match from_pip.is_empty() && is_conda {
             true => python::CollectedWheels::default(),
-            false => python::collect_wheels(self, &from_pip, !has_own_pip, dir, scratch, reporter)?,
+            false => python::collect_wheels(self, &from_pip, has_own_pip, dir, scratch, reporter)?,
         };
         let mut warnings = Vec::new();
         if is_conda {

@@ -109,7 +109,6 @@ impl BasePython {
 #[derive(Default, Deserialize)]
 pub(super) struct CollectedWheels {
     wheels: Vec<PathBuf>,
-    pip: Option<PathBuf>,
     /// The names of the files that the wheels install in `bin`.
     pub(super) programs: BTreeSet<String>,
     pub(super) roots: Vec<SourceRoot>,
@@ -142,18 +141,18 @@ fn withheld_in<'a>(site: &Path, files: &[&'a PathBuf]) -> Vec<&'a PathBuf> {
     files.iter().copied().filter(is_withheld).collect()
 }
 
-/// Adds wheels with these `files` of site-packages to the bundle in `dir`, and with `needs_pip` their installer.
+/// Adds wheels with these `files` of site-packages to the bundle in `dir`. Before Python 3.9, they need its pip.
 pub(super) fn collect_wheels(
     environment: &InstalledEnvironment,
     files: &[&PathBuf],
-    needs_pip: bool,
+    has_pip: bool,
     dir: &Path,
     scratch: &Path,
     reporter: SoftwareReporter,
 ) -> io::Result<CollectedWheels> {
     let python = match environment.python.as_deref().is_some_and(is_supported) {
         true => environment.prefix.join("bin/python"),
-        false if needs_pip => {
+        false if !has_pip => {
             return Err(io::Error::other("with a Python before 3.9, the environment needs conda's pip"));
         }
         false => "python3".into(),
@@ -162,7 +161,7 @@ pub(super) fn collect_wheels(
     COLLECTOR.iter().try_for_each(|(name, text)| fs::write(scratch.join("collector").join(name), text))?;
     let sites = environment.sites();
     let withheld = Vec::from_iter(sites.iter().flat_map(|site| withheld_in(site, files)));
-    let request = json!({"sites": sites, "files": files, "withheld": withheld, "needs_pip": needs_pip,
+    let request = json!({"sites": sites, "files": files, "withheld": withheld,
         "overlays": environment.overlays, "project": environment.project});
     fs::write(scratch.join("request.json"), request.to_string())?;
     // `-S` keeps the environment's `.pth` files from running.
@@ -175,6 +174,5 @@ pub(super) fn collect_wheels(
     for wheel in &collected.wheels {
         link_all(wheel, &dir.join(WHEELS).join(wheel.file_name().unwrap_or_default()))?;
     }
-    collected.pip.iter().try_for_each(|pip| link_all(pip, &dir.join("pip.zip")))?;
     Ok(collected)
 }

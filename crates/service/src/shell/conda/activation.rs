@@ -48,16 +48,14 @@ pub(super) fn read(dir: &Path) -> io::Result<BTreeMap<String, String>> {
     let record = read_record(&dir.join("activation"))?;
     let mut parts = record.split('\0');
     let file_variables: Map<String, Value> = serde_json::from_str(parts.next().unwrap_or_default())?;
-    let library = dir.join(PREFIX).join("lib/R/library").display().to_string();
-    // Keep Python and R away from the machine owner's home directory. The relative paths make R read `.Rprofile` and
-    // `.Renviron` from the job's directory instead.
-    let without_home = [
-        ("PYTHONNOUSERSITE", "1"),
-        ("R_LIBS_USER", &*library),
-        ("R_PROFILE_USER", ".Rprofile"),
-        ("R_ENVIRON_USER", ".Renviron"),
-    ];
-    let all = without_home.into_iter().chain(parts.filter_map(|part| part.split_once('=')));
+    let library = dir.join(PREFIX).join("lib/R/library");
+    let library_text = library.display().to_string();
+    // Keep the environment's Python and R away from the machine owner's home directory. The relative paths make R read
+    // `.Rprofile` and `.Renviron` from the job's directory instead.
+    let for_r = [("R_LIBS_USER", &*library_text), ("R_PROFILE_USER", ".Rprofile"), ("R_ENVIRON_USER", ".Renviron")];
+    let for_r = if library.exists() { &for_r[..] } else { &[] };
+    let without_home = [("PYTHONNOUSERSITE", "1")].iter().chain(for_r).copied();
+    let all = without_home.chain(parts.filter_map(|part| part.split_once('=')));
     let mut variables = BTreeMap::new();
     variables.extend(all.map(|(name, value)| (name.to_owned(), value.to_owned())));
     if !ENVIRONMENTS.iter().any(|(name, _)| variables.contains_key(*name)) {
@@ -116,7 +114,8 @@ pub(in crate::shell) fn apply(
     for name in env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
         let is_owner_variable =
             OWNER_PREFIXES.split(' ').any(|start| name.starts_with(start)) && name != "PYTHONUNBUFFERED";
-        if is_owner_variable && explicit_value(command, &name).is_none() {
+        let is_for_other_r = name.starts_with("R_") && !dir.join(PREFIX).join("lib/R/library").exists();
+        if is_owner_variable && !is_for_other_r && explicit_value(command, &name).is_none() {
             command.env_remove(name);
         }
     }

@@ -1,6 +1,7 @@
 # Installs the bundle in this directory into ./env, and writes ./activation: the bundle's variables as JSON, and then
 # NAME=VALUE for each variable that the activation sets. A null byte ends each of them.
 # A worker runs the steps at the end one by one, and names each in STEP. Without that variable, all of them run.
+# The variable link_wheels has the text of link_wheels.py.
 set -e
 # The worker watches the time from the first output on.
 echo "installing the environment"
@@ -117,65 +118,29 @@ step_post_link() (
     [ $status = 0 ] || fail "the post-link script of $PKG_NAME exited with status $status"
 )
 
-# A sandboxed job cannot save compiled modules, and would compile them at each start. Some packages have invalid files.
+# A worker sets COMPILE if jobs cannot save the modules that they compile, as in a sandbox. Some packages have invalid files.
 compile() {
+    [ -n "$COMPILE" ] || return 0
     for library; do
         [ -L "$library" ] || "$prefix/bin/python" -W ignore -m compileall -qq \
             -x '/(env|python)/lib/(.*/)?(tests?|idlelib|turtledemo)/' "$library" || true
     done
 }
 
-# Installs a wheel that was made from an installed package, and so already has its scripts.
-unpack='import csv, glob, os, shutil, sys, sysconfig, zipfile
-site = sysconfig.get_path("platlib")
-places = {"scripts": os.path.join(sys.prefix, "bin"), "data": sys.prefix}
-with zipfile.ZipFile(sys.argv[1]) as wheel:
-    stem = "-".join(os.path.basename(sys.argv[1]).split("-")[:2])
-    record = stem + ".dist-info/RECORD"
-    if record not in wheel.namelist() or wheel.read(record):
-        sys.exit(1)
-    for other in glob.glob(os.path.join(glob.escape(site), stem.split("-")[0] + "-*.dist-info")):
-        shutil.rmtree(other)
-    rows = []
-    for entry in wheel.infolist():
-        kind, name = entry.filename.split("/", 2)[1:] if entry.filename.startswith(stem + ".data/") else ("", entry.filename)
-        path = os.path.join(places.get(kind, site), name)
-        os.makedirs(os.path.dirname(path), exist_ok=True)
-        if os.path.lexists(path):
-            os.remove(path)
-        with wheel.open(entry) as source, open(path, "wb") as file:
-            start = source.read(9)
-            file.write(b"#!/usr/bin/env python\n" if kind == "scripts" and start == b"#!python\n" else start)
-            shutil.copyfileobj(source, file)
-        os.chmod(path, entry.external_attr >> 16 & 0o755)
-        rows.append([os.path.relpath(path, site), "", ""])
-with open(os.path.join(site, record), "w", newline="") as file:
-    csv.writer(file).writerows(rows)'
-
-# pip refuses packages that work for the user, for a wrong tag or a flaw in their metadata. It then installs nothing, so
-# halving the list finds them.
-install_or_unpack() {
+install_with_pip() {
     # Without UNIXCONFDIR, pip lists /etc to name the distribution, which a sandbox denies.
-    UNIXCONFDIR=$HOME PIP_CONFIG_FILE=/dev/null PIP_ROOT_USER_ACTION=ignore "$prefix/bin/python" "${pip[@]}" install \
-        --quiet --no-index --no-deps --force-reinstall --no-compile --no-warn-script-location "$@" && return
-    if [ $# = 1 ]; then
-        "$prefix/bin/python" -I -c "$unpack" "$1"
-    else
-        install_or_unpack "${@:1:$#/2}"
-        install_or_unpack "${@:$#/2+1}"
-    fi
+    UNIXCONFDIR=$HOME PIP_CONFIG_FILE=/dev/null PIP_ROOT_USER_ACTION=ignore "$prefix/bin/python" -m pip install \
+        --quiet --no-index --no-deps --force-reinstall --no-compile --no-warn-script-location "$@"
 }
 
 install_wheels() {
-    if [ $# -gt 0 ]; then
-        pip=(-m pip)
-        # Without `ssl`, the pip of a Linux distribution does not look for certificates that this machine may lack.
-        [ ! -e "$bundle/pip.zip" ] || pip=(-c 'import runpy, sys
-sys.path[0] = sys.argv.pop(1)
-sys.modules["ssl"] = sys.modules["_ssl"] = None
-runpy.run_module("pip", run_name="__main__", alter_sys=True)' "$bundle/pip.zip")
-        install_or_unpack "$@"
+    # shellcheck disable=SC2154
+    if [ $# -gt 0 ] && "$prefix/bin/python" -c 'import sys; sys.exit(sys.version_info < (3, 9))'; then
+        PACKAGES=$PACKAGES "$prefix/bin/python" -I -c "$link_wheels" "$@" >"$HOME/others"
+        set --
+        while IFS= read -r -d '' wheel; do set -- "$@" "$wheel"; done <"$HOME/others"
     fi
+    [ $# = 0 ] || install_with_pip "$@"
     compile "$prefix"/lib/python[0-9]* "$top"/python/lib/python[0-9]*
 }
 
@@ -188,11 +153,20 @@ install_projects() {
     compile "$prefix/projects"
 }
 
-# Brings an installed environment up to date with a bundle that differs only in its editable packages.
+# These stand in for uv, pixi and the like.
+install_launchers() {
+    rm -rf launchers
+    [ -e "$bundle/launchers" ] || return 0
+    cp -R "$bundle/launchers" launchers
+    chmod -R u+w,a+x launchers
+}
+
+# Brings an installed environment up to date with a bundle that differs only in its editable packages and launchers.
 step_update() {
     editables=("$bundle"/wheels/*-0.editable-*.whl)
     [ ${#editables[@]} = 0 ] || install_wheels "${editables[@]}"
     install_projects
+    install_launchers
     rm -rf "$HOME"
 }
 
@@ -201,6 +175,7 @@ step_finish() {
     # This wheel only carries files that belong to no package, so it must not appear among the installed ones.
     rm -rf "$prefix"/lib*/python*/site-packages/mutirao_loose_files-0.dist-info
     install_projects
+    install_launchers
     mkdir -p "$prefix/var/cache/fontconfig"
 
     {
@@ -213,6 +188,7 @@ step_finish() {
             [ "$TMPDIR" != "$temporary" ] || unset TMPDIR
             # bash 3.2 ends the pattern at a slash, even a quoted one, unless it comes from a variable.
             for suffix in ":$MAMBA_ROOT_PREFIX/condabin" ":$system_path"; do PATH=${PATH/"$suffix"/}; done
+            [ ! -e "$top/launchers" ] || PATH=$top/launchers:$PATH
             unset IFS
             for name in $(compgen -e); do
                 [[ $names_before == *" $name "* ]] || printf '%s=%s\0' "$name" "${!name}"
@@ -222,7 +198,7 @@ step_finish() {
     rm -rf "$HOME"
 }
 
-export -n STEP ARCHIVE
+export -n STEP ARCHIVE COMPILE PACKAGES
 if [ -n "$STEP" ]; then
     "step_$STEP"
 else

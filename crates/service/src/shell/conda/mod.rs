@@ -5,7 +5,7 @@
 pub(super) mod activation;
 
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
@@ -29,7 +29,9 @@ use super::{
     exceeded_guest_limit, tree_options,
 };
 use crate::output::OutputTail;
-use crate::setup::{CondaInstallation, JobCondaEnv, POLL_INTERVAL, SetupAccess, SetupCache, SetupJobFiles, SetupLease};
+use crate::setup::{
+    ChangeCause, CondaInstallation, JobCondaEnv, POLL_INTERVAL, SetupAccess, SetupCache, SetupJobFiles, SetupLease,
+};
 use crate::{Context, Failure, LocalDataset};
 
 /// The name of the environment's directory within its setup directory.
@@ -101,18 +103,19 @@ impl ShellService {
         environment.installed.get_or_init(|| CondaInstallation {
             dir: lease.dir(),
             number: lease.number,
+            store: self.package_store(&environment.method, &lease),
             products,
             violations: lease.violations(),
         });
         let outcome = work();
-        let is_modified = lease.is_modified(false);
-        if is_modified && self.policy_for(method).is_some() {
+        let Some(cause) = lease.environment_change() else { return outcome };
+        if self.policy_for(method).is_some() {
             return Err(Failure::broken(format!(
                 "the installed environment has changed during the job{}",
                 lease.describe_change()
             )));
         }
-        if is_modified && lease.stop_sharing() {
+        if cause == ChangeCause::AnyEnvironment || lease.stop_sharing() {
             return Err(Failure::broken(format!(
                 "a job has changed the installed environment while several jobs used it{}; add missing packages to \
                  the environment before you submit",
@@ -120,6 +123,11 @@ impl ShellService {
             )));
         }
         outcome
+    }
+
+    /// The store for the installations of this method. Those in a sandbox share no files.
+    fn package_store(&self, method: &str, lease: &SetupLease) -> Option<PathBuf> {
+        if self.policy_for(method).is_some() { None } else { lease.setups.package_store().ok() }
     }
 
     /// Leases a directory with the environment, installing it if needed. Returns `None` if the job is stopped first.
@@ -136,7 +144,7 @@ impl ShellService {
                 Some(lease) if lease.products.is_none() => break lease,
                 // A sandboxed job cannot change the environment, but the owner or a cleanup program may have deleted
                 // files.
-                Some(lease) if lease.is_modified(false) => {}
+                Some(lease) if lease.environment_change().is_some() => {}
                 // The worker's Python was removed or upgraded, so a venv that was built on it must be built again.
                 Some(lease) if !is_usable(&lease.dir().join(PREFIX)) => lease.mark_modified(),
                 ready => return Ok(ready),
@@ -147,12 +155,13 @@ impl ShellService {
         let job = try_command()?;
         let names = DOWNLOAD_VARIABLES.split(' ').flat_map(|name| [name.to_owned(), name.to_lowercase()]);
         let download_variables = names.filter_map(|name| job.variable(&name).map(|value| (name, value))).collect();
+        let saves_bytecode = job.variable("PYTHONDONTWRITEBYTECODE").is_none_or(|value| value.is_empty());
         drop(job);
         // The bundle is missing if this attempt relied on an installation that has since changed. The next attempt
         // fetches it.
         let bundle =
             environment.bundle.get().ok_or_else(|| Failure::broken("the job's packages are missing on the worker"))?;
-        self.install(lease, Arc::clone(bundle), download_variables, &environment.method, context)
+        self.install(lease, Arc::clone(bundle), download_variables, saves_bytecode, &environment.method, context)
             .inspect_err(blame_setup)
     }
 
@@ -161,12 +170,17 @@ impl ShellService {
         lease: SetupLease,
         bundle: Arc<dyn LocalDataset>,
         download_variables: Vec<(String, OsString)>,
+        saves_bytecode: bool,
         method: &str,
         context: &Context,
     ) -> Result<Option<SetupLease>, Failure> {
         let mut command = command_of("bash", &["-c", super::CONDA_INSTALLER]);
         for (name, _) in env::vars_os().filter(|(name, _)| name != "PATH" && name != "USER") {
             command.env_remove(name);
+        }
+        command.envs(self.package_store(method, &lease).map(|store| ("PACKAGES", store)));
+        if !saves_bytecode || self.policy_for(method).is_some() {
+            command.env("COMPILE", "1");
         }
         let sandbox_dirs =
             self.policy_for(method).map(|policy| SandboxDirs::detached(policy, method, &mut command, context));
