@@ -196,7 +196,7 @@ fn a_result_that_was_only_overwritten_is_not_left_outdated() {
     let project = MergeProject::new();
     let update = "$M --batch x --update 'sh fit {}' ::: a b";
     project.sh(0, &format!("touch a.out b.out; echo 'echo 1 > $1.out' > fit; {update}"));
-    assert_contains(&project.sh(0, &format!("echo 'echo 2 > $1.out' > fit; {update}")), "run again on");
+    project.sh(0, &format!("$0 trash empty; echo 'echo 2 > $1.out' > fit; {update}"));
     assert_eq!(project.sh(0, "cat a.out b.out"), "2 2");
     project.sh(1, &format!("echo 'test $1 = a && echo 3 > $1.out' > fit; {update}"));
     assert_contains(&project.sh(0, &format!("echo 'echo 4 > $1.out' > fit; {update}")), r#"changes to "fit""#);
@@ -240,26 +240,12 @@ fn a_partly_failed_run_is_repeated_on_the_old_files_or_refused() {
     project.sh(0, &format!("$0 batch undo $({fit} 2>&1 | grep -o 'each-[0-9a-f]*') && {fit}"));
     assert_eq!(project.sh(0, "cat x/r y/r"), "0 2 0 2");
 
-    // An edit of the job's own value is applied once, however it is spelled, and every later run says what it missed.
+    // An edit of the job's own value is applied once, however it is spelled.
     let append = "$M 'sh append {}' :::";
     project.sh(1, &format!("echo 'test $1 = a && echo old >> $1' > append; {append} a b d/c"));
     project.sh(1, &format!("echo 'test $1 != ./b && echo new >> $1' > append; {append} ./a ./b ./d/c"));
-    assert_contains(&project.sh(0, &format!("{append} ./a b d//c")), r#"outdated by changes to "append""#);
-    assert_eq!(project.sh(0, "cat a b d/c"), "1 old 2 new 3 new");
-
-    // So does the command that collects such a run.
-    let later = "$0 each --input . --output . --batch later 'sh later {}' ::: a b";
-    project.sh(1, &format!("echo 'test $1 = a && echo old >> $1' > later; {later}"));
-    project.sh(0, &format!("echo 'echo new >> $1' > later; {}", later.replace("--batch", "--detach --batch")));
-    assert_contains(&project.sh(0, "$0 batch results later --wait; true"), r#"outdated by changes to "later""#);
-
-    // That includes a run that was killed after it had saved its last job. Printing that job blocks it until then.
-    let last = "$0 each --input . --output . --batch last 'sh last {}' ::: a b";
-    project.sh(1, &format!("echo 'test $1 = a && echo old >> $1' > last; {last}"));
-    let killed = format!("sh -c 'echo $$; exec \"$@\"' sh {last} | {{ read pid; head -c 1; kill -9 $pid; wc; }}");
-    project.sh(0, &format!("echo 'echo new >> $1; seq 100000' > last; {killed}"));
-    let collected = project.sh(0, "$0 batch results last --wait > /dev/null; true");
-    assert_contains(&collected, r#"outdated by changes to "last""#);
+    project.sh(0, &format!("{append} ./a b d//c"));
+    assert_eq!(project.sh(0, "cat a b d/c"), "1 new 2 new 3 new");
 }
 
 #[test]

@@ -35,15 +35,17 @@ fn a_lost_attempt_is_repeated_only_if_that_applies_nothing_twice() {
         ("plain", "--plain", "echo x > plain", Some("cannot be observed")),
         ("allowed", "--plain --attempts 3", "echo x >> allowed", None),
     ];
-    let options = ["--allow-exec", "--slots", "5", "--grace", "0"];
+    let options = ["--allow-exec", "--slots", "6", "--grace", "0"];
     let mut first = TestProcess::spawn(&mut worker_command(&fixture.master.address(), "w", &options));
     for (name, options, change, _) in cases {
         fixture.node(&format!(
             "each --detach --batch {name} {options} '{change}; ! mkdir {{}} || sleep 600' ::: {name}.began"
         ));
     }
+    let line = format!("cd {}; echo x >> bare; ! mkdir bare.began || sleep 600", fixture.directory.path().display());
+    let bare = fixture.master.submit("shell", serde_json::json!({"line": line}));
     let has_begun = |name: &str| fixture.directory.path().join(format!("{name}.began")).exists();
-    wait_until("all jobs", || cases.iter().all(|(name, ..)| has_begun(name)));
+    wait_until("all jobs", || cases.iter().all(|(name, ..)| has_begun(name)) && has_begun("bare"));
     first.signal(rustix::process::Signal::TERM);
     first.wait();
     let _second = fixture.worker("5");
@@ -52,6 +54,8 @@ fn a_lost_attempt_is_repeated_only_if_that_applies_nothing_twice() {
         assert_contains(&said, error.unwrap_or("1 OK"));
     }
     assert_eq!(["appended", "edited", "allowed"].map(|file| fixture.read(file)), ["x\n", "xy\n", "x\nx\n"]);
+    assert_contains(&fixture.master.result(&bare).to_string(), "/bare, so it was stopped");
+    assert_eq!(fixture.read("bare"), "x\n");
     fixture.node("batch retry appends --failed --wait");
     assert_eq!(fixture.read("appended"), "x\nx\n");
 }

@@ -74,6 +74,8 @@ fn a_users_commands_and_setups_stay_sandboxed_through_retries_and_restarts() {
     ana.ok("echo b > a.txt; node each --input {} --output {}.up 'tr b B < {} > {}.up' ::: a.txt");
     assert_eq!(ana.ok("cat a.txt.up"), "B");
 
+    ana.ok("mkdir -p .config/fit; echo 1 > .config/fit/rc");
+    ana.fails("node submit --wait --workdir . -- sh -c 'cat ~/.config/fit/rc || echo default'", ".config/fit");
     ana.fails(&format!("node submit --wait --setup 'cat {secret}' -- true"), "Permission denied");
     ana.fails(&format!("node submit --wait --workdir . -- {HIDDEN_DENIAL}"), "the sandbox");
     ana.fails(

@@ -9,6 +9,8 @@ use mutirao::{Client, Worker, json};
 
 use crate::batch::{CliFixture, assert_contains};
 use crate::each_merge::MergeProject;
+use crate::support::farm::{TestMaster, worker_command};
+use crate::support::process::TestProcess;
 
 const SUM: &str = "'cat ../raw/* 2>/dev/null | wc -l > {}.sum'";
 
@@ -76,6 +78,24 @@ fn a_worker_without_the_directory_runs_what_does_not_need_it() {
     run("ls; test ! -e a", "").unwrap();
     for (line, deed) in [("ls", "lists it"), ("cat a; true", "looks for a"), ("echo > b; sleep 600", "writes b")] {
         assert_contains(&run(line, "f").unwrap_err(), deed);
+    }
+}
+
+#[test]
+fn a_job_in_an_empty_directory_prints_the_users_path_or_fails() {
+    for has_view in [false, true] {
+        let master = TestMaster::start(&[]);
+        let mut command = worker_command(&master.address(), "w", &["--allow-exec"]);
+        let _worker = TestProcess::spawn(command.env("MUTIRAO_NO_OWN_PATH", if has_view { "0" } else { "1" }));
+        let terminal = json!({"entries": "f", "runs_anywhere": true});
+        let params = json!({"line": "printenv PWD", "dir": "/nowhere/study", "terminal": terminal});
+        let job = master.result(&master.submit("shell", params));
+        if has_view && job["STATUS"] == "OK" {
+            assert_eq!(job["RESULT"]["STDOUT"], "/nowhere/study\n");
+        } else {
+            // Not every machine can build a view.
+            assert_contains(&job.to_string(), "and the job prints its path");
+        }
     }
 }
 

@@ -27,3 +27,10 @@ pub(crate) fn copy_of_live_state(state: &Path) -> tempfile::TempDir {
     }
     copy
 }
+
+/// The contents of all files in a directory whose names begin with `prefix`. A job that is repeated after a lost attempt
+/// cannot append to a log, so each attempt leaves a file of its own.
+pub(crate) fn joined(directory: &Path, prefix: &str) -> String {
+    let has_prefix = |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix));
+    entries(directory).into_iter().filter(has_prefix).filter_map(|path| std::fs::read_to_string(path).ok()).collect()
+}

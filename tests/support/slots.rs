@@ -56,7 +56,8 @@ impl MasterPair {
         let dir = self.dir.path().display();
         // The job also exits when the directory is deleted, so that a killed worker leaves nothing behind.
         let line = format!(
-            "echo {name} >> {dir}/starts; while [ -d {dir} ] && [ ! -e {dir}/{name}.open ]; do sleep 0.05; done"
+            "echo {name} > $(mktemp {dir}/starts.XXXXXX); \
+             while [ -d {dir} ] && [ ! -e {dir}/{name}.open ]; do sleep 0.05; done"
         );
         let job = json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": {"line": line}, "ATTEMPTS": attempts});
         master.ask(&job)["JOB_ID"].as_str().expect("an accepted job has an id").to_owned()
@@ -68,7 +69,7 @@ impl MasterPair {
 
     /// How often the job with this name was started.
     pub(crate) fn starts(&self, name: &str) -> usize {
-        let starts = fs::read_to_string(self.dir.path().join("starts")).unwrap_or_default();
+        let starts = super::files::joined(self.dir.path(), "starts");
         starts.lines().filter(|line| *line == name).count()
     }
 

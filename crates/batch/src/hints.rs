@@ -1,7 +1,6 @@
-//! Explains what a job's report of its files cannot: a missing package, a denied access, and where an input arrives.
+//! Explains what a job's report of its files cannot: a missing package, and a denied access.
 
 use mutirao_client::command_result;
-use mutirao_files::TreePath;
 use mutirao_wire::shell::quoted;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Json, Stream};
@@ -36,13 +35,6 @@ pub fn failure_note(result: Option<&Json>, reason: Option<&str>, has_project: bo
 fn missing_module(error_text: &str) -> Option<&str> {
     let (_, name) = error_text.lines().rev().find_map(|line| NO_MODULE.iter().find_map(|it| line.split_once(it)))?;
     name.split(|letter: char| QUOTES.contains(letter) || letter == ';').find(|word| !word.is_empty())
-}
-
-/// Explains where a job finds an input that was sent without its parent directories, and how to keep its path.
-pub fn flattened_input_note(input: &TreePath) -> String {
-    let [path, last, top] =
-        [input, &input.last(), &input.first()].map(|name| quoted(printable(&name.to_string()).as_bytes()));
-    format!("the job gets {path} as {last}; to keep the path, send its directory with `--input {top}`")
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use base64::prelude::BASE64_STANDARD;
 use mutirao_os::PROGRAM;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::RESULT_IN_FILE;
-use mutirao_wire::observation::OBSERVED_FIELD;
+use mutirao_wire::observation::{EXCERPT_FIELD, OBSERVED_FIELD};
 use mutirao_wire::shell::{Shell, quoted_line};
 use mutirao_wire::{JobRecord, JobView, Json, Stream, is_shell, quote};
 
@@ -103,6 +103,7 @@ pub fn without_report(result: &Json) -> Json {
         return result.clone();
     }
     let mut fields = result.value();
+    fields.as_object_mut().and_then(|fields| fields.remove(EXCERPT_FIELD));
     let report = fields.as_object_mut().and_then(|fields| fields.remove(OBSERVED_FIELD));
     report.map_or_else(|| result.clone(), |_| Json::of(&fields))
 }

@@ -79,21 +79,6 @@ impl OwnPathCheck {
         self.is_offered == Some(false)
     }
 
-    /// A warning if files have the project's path, but no worker can provide it. Jobs that do not name those files then
-    /// run anyway, because they may not use them.
-    pub fn warning(&mut self) -> Option<String> {
-        (!self.files.is_empty() && self.is_unavailable()).then(|| {
-            let mut files = Vec::from_iter(self.files.iter().map(ToString::to_string));
-            files.sort();
-            let who = if self.is_plain { "with --plain, no job sees" } else { "no worker can show" };
-            format!(
-                "{who} the project at its own path, which is written in {}. A job that uses that path \
-                 fails, or bypasses the merge and undo; make it relative",
-                format_paths(files)
-            )
-        })
-    }
-
     /// Whether a job with these arguments and variables must run where it has the own path. Fails if it names the root,
     /// or a file that does, and no worker can provide it.
     pub fn is_needed<'a>(&mut self, texts: impl Iterator<Item = &'a str> + Clone) -> Result<bool, NoOwnPath> {

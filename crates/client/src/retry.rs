@@ -1,8 +1,10 @@
 //! Retries a job. The master needs to support `RETRY` only if the retry changes the job.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use mutirao_wire::observation::{OBSERVED_FIELD, Observation, unescape_path};
 use mutirao_wire::{Body, JobAnswer, JobId, JobRecord, JobRef, JobView, RecordsQuery, RetryOptions, RetryRequest};
 
 use crate::Client;
@@ -24,6 +26,30 @@ impl Client {
         self.node.allow_failover();
         retry(&mut self.node, &JobRef::Id(job.clone()), options, &paths, &none).map(|retried| retried.job)
     }
+}
+
+/// How many of the `succeeded` jobs have used one of the inputs that a retry `replaces`, and which inputs those are. A job
+/// whose result lacks a complete report has used all.
+pub fn outdated_by_retry<'a>(
+    replaces: &[PathBuf],
+    succeeded: impl Iterator<Item = &'a JobRecord>,
+) -> (usize, BTreeSet<PathBuf>) {
+    let mut count = 0;
+    let mut paths = BTreeSet::new();
+    for job in succeeded {
+        let member = job.view.result.as_ref().and_then(|result| result.member(OBSERVED_FIELD));
+        let report = member.and_then(|member| serde_json::from_str::<Observation>(member.as_str()).ok());
+        let is_used = |path: &&PathBuf| {
+            let Some(Observation { inside, is_incomplete: false, .. }) = &report else { return true };
+            // An input is staged under its path, or under its last name.
+            let names = [path.strip_prefix(".").unwrap_or(path), path.file_name().unwrap_or_default().as_ref()];
+            inside.keys().any(|used| names.iter().any(|name| unescape_path(used).starts_with(name)))
+        };
+        let used = Vec::from_iter(replaces.iter().filter(is_used).cloned());
+        count += usize::from(!used.is_empty());
+        paths.extend(used);
+    }
+    (count, paths)
 }
 
 /// A job that has been queued again.

@@ -8,14 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::{env, fs};
 
-use mutirao_primitives::fingerprint::{DirectoryId, checksum, short_checksum};
+use mutirao_primitives::fingerprint::{DirectoryId, checksum};
 
 use crate::directories::mount_kind;
 use crate::{FileStamp, nanoseconds_of};
-
-/// Larger files are compared by size and modification time, so that a client does not have to read all of a batch's
-/// data.
-const MAX_COMPARED_BYTES: u64 = 256 << 10;
 
 /// Larger programs are compared by size, because a directory on the `PATH` may have thousands.
 const MAX_COMPARED_PROGRAM_BYTES: u64 = 16 << 10;
@@ -49,15 +45,6 @@ pub fn directory_id(path: &Path) -> Option<DirectoryId> {
         origin: checksum(format!("{} {}", host(), metadata.created().map_or(0, nanoseconds_of))),
         mount: mount_kind(path),
     })
-}
-
-/// A short checksum of a regular file's content or, for a large file, of its size and modification time.
-pub fn file_version(path: &Path) -> Option<u16> {
-    let stamp = FileStamp::current(path).ok().filter(|stamp| stamp.kind.is_file())?;
-    if stamp.size <= MAX_COMPARED_BYTES {
-        return fs::read(path).ok().map(|bytes| short_checksum(&bytes));
-    }
-    Some(short_checksum(format!("{} {}", stamp.size, nanoseconds_of(stamp.modified) / 1_000_000_000).as_bytes()))
 }
 
 /// The text of a file, if it is a script.
@@ -100,7 +87,7 @@ pub fn is_system_directory(dir: &Path) -> bool {
     ["/bin", "/sbin", "/usr/bin", "/usr/sbin"].iter().any(|system| dir == Path::new(system))
 }
 
-/// A checksum of a small program's content, or of a large one's size. Unlike [`file_version`], it is equal for two
+/// A checksum of a small program's content, or of a large one's size. It is equal for two
 /// installations that were made at different times.
 pub fn program_version(path: &Path) -> Option<u32> {
     let size = FileStamp::at(path).ok()?.size;

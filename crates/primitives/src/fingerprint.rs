@@ -19,12 +19,6 @@ pub fn checksum(value: impl AsRef<OsStr>) -> u32 {
     crc32fast::hash(value.as_ref().as_encoded_bytes())
 }
 
-/// A checksum of a file's content. It has only 16 bits, so that someone who sees it cannot use it to verify a guess at
-/// a secret file's content.
-pub fn short_checksum(bytes: &[u8]) -> u16 {
-    crc32fast::hash(bytes) as u16
-}
-
 /// Distinguishes a directory from a copy at the same path, without writing to it. All numbers are checksums.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize, Serialize)]
 pub struct DirectoryId {

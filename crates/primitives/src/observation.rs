@@ -21,6 +21,9 @@ use crate::fingerprint::{DirectoryId, digest};
 /// [`OBSERVED_FILE`].
 pub const OBSERVED_FIELD: &str = "mutirao.observed";
 
+/// Beside a report that is in a file, the member with the part that a master needs: all but the outside inputs.
+pub const EXCERPT_FIELD: &str = "mutirao.observed.excerpt";
+
 /// The internal output with an [`Observation`] that is too large for the result.
 pub const OBSERVED_FILE: &str = "observed";
 

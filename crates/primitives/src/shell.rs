@@ -20,7 +20,7 @@ pub use search::{
     appended_paths, created_directories, may_use_variable, mentions_file, mentions_program, mentions_variable,
     runs_python_on_path, words_after,
 };
-pub use split::{between_quotes, possible_paths, simple_commands, words};
+pub use split::{possible_paths, simple_commands, words};
 pub use syntax::{HereDoc, ShellLexer, SyntaxContext, is_name_char};
 pub use variables::ignores_directory;
 

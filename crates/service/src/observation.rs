@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use mutirao_os::locked;
 use mutirao_wire::MAX_JSON_BYTES;
-use mutirao_wire::observation::{OBSERVED_FIELD, OBSERVED_FILE, Observation};
+use mutirao_wire::observation::{EXCERPT_FIELD, OBSERVED_FIELD, OBSERVED_FILE, Observation};
 use serde_json::{Value, json};
 
 use crate::Workspace;
@@ -47,9 +47,18 @@ fn attach(observation: Observation, result: &mut Value, workspace: Option<&Works
     let spill = |workspace: &Workspace| -> io::Result<()> {
         workspace.create_spill_file(OBSERVED_FILE)?.write_all(text.as_bytes())
     };
-    let is_large = text.len() > MAX_INLINE_BYTES.min(room.saturating_sub(SUMMARY_BYTES));
+    let inline_room = MAX_INLINE_BYTES.min(room.saturating_sub(SUMMARY_BYTES));
     result[OBSERVED_FIELD] = match workspace {
-        Some(workspace) if is_large && spill(workspace).is_ok() => true.into(),
+        Some(workspace) if text.len() > inline_room && spill(workspace).is_ok() => {
+            // Most of the report of a Python or R job is about its libraries.
+            let mut excerpt = Observation { surroundings: Default::default(), ..observation };
+            excerpt.outside.retain(|_, used| used.is_output());
+            let excerpt = json!(excerpt);
+            if excerpt.to_string().len() <= inline_room {
+                result[EXCERPT_FIELD] = excerpt;
+            }
+            true.into()
+        }
         _ if text.len() <= room => report,
         _ => json!(abridge(observation, room)),
     };

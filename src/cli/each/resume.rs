@@ -67,14 +67,14 @@ impl InputStream {
     }
 }
 
-/// Decides about the jobs whose files an unfinished run has saved. Returns whether the changes of some were taken back,
+/// Decides about the jobs whose files an earlier run has saved. Returns whether the changes of some were taken back,
 /// so that the shared inputs must be read again.
 pub(super) fn examine_finished_jobs(
     transaction: &mut Transaction<Opened>,
     JobTemplate { args, paths, .. }: &JobTemplate<'_>,
     inputs: &mut InputStream,
 ) -> CliResult<bool> {
-    let Some(earlier_jobs) = transaction.unfinished_jobs() else { return Ok(false) };
+    let Some(earlier_jobs) = transaction.earlier_jobs() else { return Ok(false) };
     // Leave the files alone if no job could replace them.
     args.request.to.join()?;
     let ahead = inputs.peek(LOOK_AHEAD + earlier_jobs, EXAMINATION_TIMEOUT);

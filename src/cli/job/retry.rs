@@ -7,12 +7,11 @@ use clap::Args;
 use mutirao_cli_support::CliResult;
 use mutirao_client::ask::job_line;
 use mutirao_client::batches::jobs_of;
-use mutirao_client::command_result::{command_text, runs_command};
+use mutirao_client::command_result::runs_command;
 use mutirao_client::files::amend::amend;
 use mutirao_client::files::{format_paths, is_dash};
 use mutirao_client::project::Project;
-use mutirao_client::retry::{RetriedJob, request, retry};
-use mutirao_client::transaction::outdated_by_retry;
+use mutirao_client::retry::{RetriedJob, outdated_by_retry, request, retry};
 use mutirao_client::user_files::undo::LogSubject;
 use mutirao_client::waiting::record_of;
 use mutirao_os::PROGRAM;
@@ -145,9 +144,7 @@ impl RetryArgs {
         }
         let Ok(all) = jobs_of(&to.open(), batch) else { return };
         let succeeded = all.found.iter().map(|(_, job)| job).filter(|job| job.view.status == JobStatus::Ok);
-        let succeeded = Vec::from_iter(succeeded.map(command_text));
-        let retried = Vec::from_iter(retried.iter().copied().map(command_text));
-        if let (count @ 1.., paths) = outdated_by_retry(&self.inputs_in(project), &succeeded, &retried, project) {
+        if let (count @ 1.., paths) = outdated_by_retry(&self.inputs_in(project), succeeded) {
             eprintln!(
                 "warning: {count} successful jobs keep the results that they got from the earlier version of {}. To \
                  redo them too, type `{PROGRAM} batch undo {batch}` and repeat the original command",

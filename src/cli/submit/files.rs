@@ -9,7 +9,7 @@ use clap::Args;
 use indicatif::{DecimalBytes, ProgressBar, ProgressFinish, ProgressStyle};
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::naming::name_in_job;
-use mutirao_client::engine::scripts::InputPlacement;
+use mutirao_client::engine::scripts::input_naming;
 use mutirao_client::files::datasets::JobDatasets;
 use mutirao_client::files::inputs::{Exclusions, InputFiles, InputNaming};
 use mutirao_client::files::{TRANSFER_OBSERVER, TransferObserver, is_dash, max_file_bytes};
@@ -177,10 +177,7 @@ impl SubmitFileArgs {
             self.dataset.iter().filter(|path| path.is_absolute()).for_each(|path| exclusions.leave_out(path));
             return InputFiles::with_datasets(&self.input, &self.dataset, InputNaming::AsTyped, &exclusions);
         }
-        let InputPlacement { naming, misplaced } = InputPlacement::of(&self.input, params);
-        if let Some(input) = misplaced {
-            eprintln!("warning: {}", mutirao_batch::hints::flattened_input_note(&input));
-        }
+        let naming = input_naming(&self.input, params);
         let mut inputs = InputFiles::with_datasets(&self.input, &self.dataset, naming, &exclusions)?;
         self.params_file.as_deref().map_or(Ok(()), |path| inputs.add_params(path))?;
         let is_named = self.input.iter().any(|path| path.file_name().is_some_and(|name| name == PARAMS_FILE));

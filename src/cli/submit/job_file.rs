@@ -24,7 +24,6 @@ use mutirao_client::engine::command::CommandOptions;
 use mutirao_client::engine::exchange::PipelinedRequests;
 use mutirao_client::engine::pipeline::SendWindow;
 use mutirao_client::engine::results::{OutcomeCounts, ResultsError, collect_results};
-use mutirao_client::engine::scripts::InputPlacement;
 use mutirao_client::engine::spill_map::SpillQueue;
 use mutirao_client::engine::submitter::{EncodedJob, SubmitVerdict};
 use mutirao_client::engine::written_twice::WrittenTwice;
@@ -196,14 +195,12 @@ impl<'a> JobFile<'a> {
         let batch = self.options.batch.clone();
         let mut transaction = Transaction::open(RunFiles { batch, is_update: args.job.update, ..RunFiles::default() });
         transaction.leave_out_outputs(inputs);
-        let mut misplaced = None;
         // Stop at an overlong line unless bad lines are skipped, because it may never end.
         while (args.skip_bad || !reader.is_in_long_line)
             && let Some((position, draft)) = self.read(&mut reader)?
         {
             if let Ok(draft) = &draft {
                 transaction.add_named(inputs, &draft.submit.params)?;
-                misplaced = misplaced.or_else(|| InputPlacement::copies(&args.files.input, &draft.submit.params).1);
             }
             if let Err(what) = draft.and_then(|draft| stats.add(position, draft, &plan.record().run)) {
                 stats.bad.add(position.line, what);
@@ -219,9 +216,6 @@ impl<'a> JobFile<'a> {
             return Err(empty_update());
         } else if stats.total + stats.bad.count == 0 {
             eprintln!("note: there are no jobs in {}", path.display());
-        }
-        if let Some(input) = misplaced {
-            eprintln!("warning: {}", mutirao_batch::hints::flattened_input_note(&input));
         }
         let (text, digest) = text.finish().map_err(read_error)?;
         let bar = progress_bar(stats.total);

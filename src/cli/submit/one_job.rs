@@ -59,7 +59,7 @@ pub(super) fn submit(
         hints::check_service(&args.to, target, args.params.is_some())?;
     }
     let mut plan = args.plan();
-    let transaction = Transaction::open(args.run_files(&submit.params));
+    let mut transaction = Transaction::open(args.run_files(&submit.params));
     if args.merges() || (args.detach && args.files.has_outputs()) {
         // Undoing a merge, or saving files later, needs a batch.
         plan.name_batch("submit");
@@ -72,7 +72,16 @@ pub(super) fn submit(
         has_dependencies: plan.options().after.is_some() || args.files.dataset.iter().any(|it| it.is_absolute()),
         has_own_key: args.key.is_some(),
     };
-    let mut draft = draft(args, submit, &plan, &transaction, job)?;
+    let read = |transaction: &_| draft(args, submit.clone(), &plan, transaction, job);
+    let mut draft = read(&transaction)?;
+    // Standard input cannot be read a second time.
+    if transaction.earlier_jobs().is_some() && !args.files.input.iter().any(|path| is_dash(path)) {
+        // Leave the files alone if no job could replace them.
+        args.to.join()?;
+        if transaction.examine_single(job, &draft)? {
+            draft = read(&transaction)?;
+        }
+    }
     let transaction = &transaction.begin_single(&plan, job, &mut draft)?;
     if args.dry_run {
         return preview(plan, [Ok(draft)], args.json).map(Some);

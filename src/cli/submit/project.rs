@@ -83,7 +83,6 @@ impl ProjectArgs {
         if is_plain {
             own_path.make_plain();
         }
-        own_path.warning().inspect(|warning| eprintln!("warning: {warning}"));
         Some(ProjectJobs { spec: project.spec(bundle.and_then(|it| it.environment.as_deref()), false), own_path })
     }
 }

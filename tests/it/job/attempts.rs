@@ -12,15 +12,15 @@ use crate::support::wait_until;
 #[ignore = "extended suite: .ci/run ignored"]
 fn a_job_sees_a_new_attempt_after_its_master_and_its_worker_were_killed() {
     let mut pair = MasterPair::start(1, &EXPIRING);
-    let line = "echo $ATTEMPT >> attempts; while [ $ATTEMPT = 1 ] && [ -e attempts ]; do sleep 0.05; done";
+    let line = "echo $ATTEMPT > attempt$ATTEMPT; while [ $ATTEMPT = 1 ] && [ -e attempt1 ]; do sleep 0.05; done";
     let job = pair.beta.submit("shell", json!({"line": line}));
-    let file = pair.dir.path().join("attempts");
-    wait_until("the first start", || fs::read_to_string(&file).is_ok_and(|text| !text.is_empty()));
+    let seen = |pair: &MasterPair, nth: u32| fs::read_to_string(pair.dir.path().join(format!("attempt{nth}"))).ok();
+    wait_until("the first start", || seen(&pair, 1).is_some_and(|text| !text.is_empty()));
     pair.worker.kill();
     pair.beta.crash();
     pair.restart_worker();
     assert_eq!(pair.beta.result(&job)["STATUS"], "OK");
-    assert_eq!(fs::read_to_string(&file).unwrap(), "1\n2\n");
+    assert_eq!([1, 2, 3].map(|nth| seen(&pair, nth)), [Some("1\n".to_owned()), Some("2\n".to_owned()), None]);
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::fs;
 use serde_json::{Value, json};
 
 use crate::support::farm::{TestMaster, worker};
+use crate::support::files::joined;
 use crate::support::process::succeeds;
 use crate::support::site::SecuredDir;
 use crate::support::web::get;
@@ -26,10 +27,10 @@ fn submit(master: &TestMaster, key: &str, script: &str) -> String {
     wait_for("a second master", || master.ask(&request)["JOB_ID"].as_str().map(str::to_owned))
 }
 
-/// Submits ten jobs, each of which appends its key to the file `runs`.
+/// Submits ten jobs, each of which writes its key to a new file.
 fn submit_many(site: &SecuredDir, master: &TestMaster, prefix: &str) -> Vec<String> {
     let runs = site.path("runs");
-    let one = |key: String| submit(master, &key, &format!("echo {key} >> {}", runs.display()));
+    let one = |key: String| submit(master, &key, &format!("echo {key} > $(mktemp {}.XXXXXX)", runs.display()));
     (0..10).map(|nth| one(format!("{prefix}{nth}"))).collect()
 }
 
@@ -38,7 +39,7 @@ fn assert_all_succeed(master: &TestMaster, jobs: &[String]) {
 }
 
 fn each_ran_once(site: &SecuredDir, count: usize) {
-    let runs = fs::read_to_string(site.path("runs")).unwrap();
+    let runs = joined(&site.path("."), "runs");
     assert_eq!((runs.lines().count(), runs.lines().collect::<BTreeSet<_>>().len()), (count, count), "{runs}");
 }
 
@@ -105,12 +106,13 @@ fn a_master_that_comes_back_learns_what_the_other_one_has_done() {
     let mut jobs = submit_many(&site, &first, "job");
     let runs = site.path("runs");
     let go = site.path("go");
-    let script = format!("echo long >> {}; until test -e {}; do sleep 0.02; done", runs.display(), go.display());
+    let script =
+        format!("echo long > $(mktemp {}.XXXXXX); until test -e {}; do sleep 0.02; done", runs.display(), go.display());
     jobs.push(submit(&first, "long", &script));
     first.node.process.kill();
     let _second_worker = worker_for(&second, "w2");
     assert_all_succeed(&second, &jobs[..10]);
-    wait_until("the long job", || fs::read_to_string(&runs).unwrap().contains("long"));
+    wait_until("the long job", || joined(&site.path("."), "runs").contains("long"));
 
     first.crash();
     let _first_worker = worker_for(&first, "w1");

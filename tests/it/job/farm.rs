@@ -29,12 +29,14 @@ impl GatedCommand {
 
     fn submit(&self, master: &TestMaster) -> String {
         let dir = self.0.path().display();
-        let line = format!("cd '{dir}'; echo >> starts; while [ -e starts ] && [ ! -e open ]; do sleep 0.05; done");
+        let line = format!(
+            "cd '{dir}'; own=$(mktemp starts.XXXXXX); echo > $own; while [ -e $own ] && [ ! -e open ]; do sleep 0.05; done"
+        );
         master.submit("shell", json!({"line": line}))
     }
 
     fn starts(&self) -> usize {
-        std::fs::read_to_string(self.0.path().join("starts")).map_or(0, |text| text.lines().count())
+        crate::support::files::joined(self.0.path(), "starts").lines().count()
     }
 
     fn open(&self) {

@@ -15,8 +15,7 @@ fn gated(pair: &MasterPair, master: &TestMaster, name: &str, mut job: Value) -> 
     let wait = format!("while [ -d {dir} ] && [ ! -e {dir}/{name}.open ]; do sleep 0.05; done");
     job["TASK"] = "SUBMIT".into();
     job["SERVICE"] = "shell".into();
-    job["PARAMS"] =
-        json!({"line": format!("echo {name} >> {dir}/starts; {wait}; echo $CUDA_VISIBLE_DEVICES $JOB_SLOTS")});
+    job["PARAMS"] = json!({"line": format!("echo {name} > $(mktemp {dir}/starts.XXXXXX); {wait}; echo $CUDA_VISIBLE_DEVICES $JOB_SLOTS")});
     master.ask(&job)["JOB_ID"].as_str().unwrap().to_owned()
 }
 

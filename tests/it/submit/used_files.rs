@@ -86,6 +86,35 @@ fn an_edit_is_not_repeated_for_a_file_that_its_job_has_not_used() {
 }
 
 #[test]
+fn an_update_takes_an_edit_back_before_it_makes_another() {
+    let study = Study::new();
+    study.ok("echo - | tee a b c log; mkdir ../data");
+    for mark in ["x", "x", "y", "y"] {
+        study.ok(&format!(
+            "echo 'echo {mark}$1 >> log; sed -i s/^/{mark}/ $1' > job.sh; echo 'sed -i s/^/{mark}/ c' > single.sh
+            node each -k --batch b --update --project --dataset $(cd ../data; pwd) 'sh job.sh {{}}' ::: a b
+            node submit --batch s --update --project -- sh single.sh"
+        ));
+        assert_eq!(study.ok("cat a b c log | xargs"), "X- X- X- - Xa Xb\n".replace('X', mark));
+    }
+}
+
+#[test]
+fn only_the_files_of_a_dataset_that_a_job_has_used_count() {
+    for (options, data) in
+        [("--project --dataset data", "data"), ("--project --dataset ../raw", "../raw"), ("--dataset $P", "$P")]
+    {
+        let study = Study::new();
+        study.ok("mkdir data ../raw ../placed; echo 1 | tee data/a data/b ../raw/a ../raw/b ../placed/a ../placed/b");
+        let set = "P=$(cd ../placed; pwd)";
+        let update = format!(r#"{set}; node each -k --batch b --update {options} "cat {data}/{{}}" ::: a b"#);
+        let [add, edit] = ["c", "b"].map(|name| format!("{set}; echo 22 > {data}/{name}"));
+        study.updates(&update, &[(":", &["2 new"]), (&add, &["2 kept"]), (&edit, &["1 kept"])]);
+        assert_eq!(study.ok(&update), "1\n22\n", "{options}");
+    }
+}
+
+#[test]
 fn a_later_stage_runs_again_only_for_the_outputs_that_it_has_used() {
     let study = Study::new();
     study.ok("echo 1 | tee a.in b.in");
@@ -102,6 +131,18 @@ fn a_later_stage_runs_again_only_for_the_outputs_that_it_has_used() {
         ],
     );
     assert_eq!(study.ok("cat all out/*.fit | xargs"), "1 2 3 1 2 3\n");
+}
+
+#[test]
+fn a_later_stage_with_a_large_report_is_kept_too() {
+    let study = Study::new();
+    study.ok("echo 1 | tee a.in b.in; mkdir ../library; (cd ../library; touch $(seq 300))");
+    study.updates(
+        r#"node each --batch one --update --project 'mkdir -p out; cat {} > out/{.}' ::: *.in
+        node each --batch two --update --project --after one "cat $(cd ..; pwd)/library/* out/{} > {}.fit" ::: a b"#,
+        &[(":", &["two: 0 kept"]), ("echo 2 > b.in", &["two: 1 kept"])],
+    );
+    assert_eq!(study.ok("cat *.fit | xargs"), "1 2\n");
 }
 
 #[test]

@@ -224,10 +224,9 @@ impl ProjectHistory<'_> {
             }
         }
         let after = snapshot(&self.project);
-        let may_differ = said.contains("may be outdated") || said.contains("keep the results");
+        let may_differ = said.contains("keep the results");
         assert!(after == expected || may_differ, "{said}\n{expected:#?}\n{after:#?}");
-        // Only an edit of the input itself is a reason to keep a result, and no edit is ever applied twice.
-        assert!(!said.contains("may be outdated") || action == SCRIPTS[0], "{said}");
+        // No edit is ever applied twice.
         let mut contents = after.values().flatten().map(|(_, text)| text);
         let count = |text: &str| {
             text.lines()

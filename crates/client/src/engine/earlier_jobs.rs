@@ -38,12 +38,13 @@ impl BatchRun {
         // A setup is not observed, and a copy of an input has another path than the file that is compared.
         let setup_inputs = spec.setup.iter().flat_map(|it| it.inputs.clone().unwrap_or_else(|| vec![String::new()]));
         let has_copies = !super::naming::nested_inputs(&self.plan.settings.flattened).is_empty();
+        let setup_datasets = spec.setup.iter().flat_map(|_| spec.datasets.iter().chain(spec.datasets_in_place.keys()));
         let new = NewJob {
             files: own.files,
             shared,
             own: files.as_ref(),
             datasets: &spec.datasets_in_place,
-            unobserved: setup_inputs.chain(has_copies.then(String::new)).collect(),
+            unobserved: setup_inputs.chain(setup_datasets.cloned()).chain(has_copies.then(String::new)).collect(),
             is_in_shared_directory: is_command && !is_private,
         };
         let uses = &self.plan.uses;

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 
 use super::exchange::PipelinedRequests;
 use super::record::SubmissionRecord;
-use super::scripts::InputPlacement;
+use super::scripts::input_copies;
 use super::spill_map::SpillQueue;
 use super::submitter::{EncodedJob, JobSubmitter, SubmitProgress, SubmitVerdict};
 use super::{BatchMode, BatchRun, EngineEvent, Error, JobDraft, new_key};
@@ -257,7 +257,7 @@ impl BatchRun {
         options.files.clone_from(&self.plan.options.files);
         let added = match files.take() {
             Some(own) => sharing.add(own, options),
-            None => sharing.add_paths(InputPlacement::copies(&self.plan.settings.flattened, &submit.params).0, options),
+            None => sharing.add_paths(input_copies(&self.plan.settings.flattened, &submit.params), options),
         };
         added.map_err(Error::OwnInputs)
     }

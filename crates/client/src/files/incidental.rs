@@ -279,10 +279,6 @@ impl NamedPaths {
         self.read.iter()
     }
 
-    pub(super) fn reads(&self, name: &TreePath) -> bool {
-        self.read.contains(name)
-    }
-
     /// Whether the line names this path or a directory above it, other than `.`.
     pub(super) fn covers(&self, name: &TreePath) -> bool {
         outermost(name, |it| self.read.contains(it) || self.overwritten.contains(it)).is_some()

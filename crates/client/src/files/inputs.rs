@@ -243,11 +243,6 @@ impl InputFiles {
         Some((std::path::absolute(input).ok()?.components().chain(within.components()).collect(), *file))
     }
 
-    /// The datasets among the inputs.
-    pub(crate) fn datasets(&self) -> &[TreePath] {
-        &self.scan.added_separately
-    }
-
     /// Whether this entry belongs to a dataset.
     pub(crate) fn is_dataset(&self, name: &TreePath) -> bool {
         self.scan.added_separately.iter().any(|top| name == top || name.is_below(top))

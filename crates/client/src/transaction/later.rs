@@ -37,7 +37,7 @@ impl Transaction {
             BTreeSet::from_iter(pending.values().flat_map(|job| &job.output_dirs).chain(&folders_in).cloned());
         let expects_files = saves_all || !destinations.is_empty();
         let saved = SavedOutputs::new(Some(batch), destinations, false);
-        let edits = EditTracker::unfinished(batch, (!pending.is_empty()).then_some(&saved));
+        let edits = if pending.is_empty() { Vec::new() } else { EditTracker::unfinished(&saved) };
         let mut merges = Vec::from_iter(pending.values().filter_map(|job| job.merge.clone()));
         merges.sort_by_key(Arc::as_ptr);
         merges.dedup_by_key(|merge| Arc::as_ptr(merge));

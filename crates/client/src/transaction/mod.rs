@@ -42,7 +42,7 @@ pub use single::SingleJob;
 use crate::engine::record::SubmissionRecord;
 use crate::files::SaveReport;
 use crate::files::edits::EditTracker;
-pub use crate::files::edits::{RepeatRefusal, outdated_by_retry};
+pub use crate::files::edits::RepeatRefusal;
 use crate::files::incidental::IncidentalFiles;
 use crate::files::merge::OutputMerge;
 use crate::files::pending::PendingJob;

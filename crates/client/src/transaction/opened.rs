@@ -68,10 +68,10 @@ impl Transaction<Opened> {
         plan.share(shared);
     }
 
-    /// If an unfinished run has changed files, the number of jobs that earlier runs have recorded. The new jobs must
-    /// then be [examined](Transaction::examine).
-    pub fn unfinished_jobs(&self) -> Option<usize> {
-        self.edits.iter().find(|edits| edits.is_unfinished()).map(|edits| edits.earlier_jobs())
+    /// If the changes of earlier jobs may have to be taken back, the number of those jobs. The new ones must then be
+    /// [examined](Transaction::examine).
+    pub fn earlier_jobs(&self) -> Option<usize> {
+        self.edits.first()?.earlier_jobs()
     }
 
     /// Decides about the finished jobs that `jobs` would replace, each with its own inputs. Returns whether the changes
@@ -120,7 +120,7 @@ impl Transaction<Opened> {
         if let Some(content) = recorded(key, self.merges.first().map(Arc::as_ref)) {
             plan.content = content;
         }
-        let reruns_failed = halts || self.unfinished_jobs().is_some();
+        let reruns_failed = halts || self.edits.iter().any(|edits| edits.is_unfinished());
         plan.resume_by_input(key(&plan.content).as_bytes(), reruns_failed, accepts);
         // After an edit, this run takes the place of the stopped one, whose batch would otherwise stay incomplete.
         let replaced = self.edits.iter().find_map(|edits| edits.replaced_run()).filter(|run| *run != plan.record.run);

@@ -9,7 +9,7 @@ use mutirao_files::listing::escape;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::{JobId, JobStatus, JobView, Json, MAX_JSON_BYTES, Submit, is_shell};
 
-use super::{Decision, JobFiles, NamedOutputs, Opened, Transaction};
+use super::{Decision, JobFiles, NamedOutputs, Opened, RepeatRefusal, Transaction};
 use crate::connection::Connection;
 use crate::engine::naming::name_in_job;
 use crate::engine::{BatchPlan, Error, JobDraft};
@@ -34,7 +34,27 @@ pub struct SingleJob<'a> {
     pub has_own_key: bool,
 }
 
+impl SingleJob<'_> {
+    fn files(&self, inputs: Option<&InputFiles>) -> JobFiles {
+        let is_input = |path: &&PathBuf| inputs.is_some_and(|inputs| inputs.has(path));
+        JobFiles {
+            line: self.line.to_owned(),
+            outputs: self.outputs.files.to_vec(),
+            in_place: self.outputs.files.iter().filter(is_input).cloned().collect(),
+            has_dependencies: self.has_dependencies,
+            ..JobFiles::default()
+        }
+    }
+}
+
 impl Transaction<Opened> {
+    /// Like [`Transaction::examine`], for the job with this draft.
+    pub fn examine_single(&mut self, job: &SingleJob<'_>, draft: &JobDraft) -> Result<bool, RepeatRefusal> {
+        let Some((edits, inputs)) = self.edits.first().zip(draft.files.as_ref()) else { return Ok(false) };
+        edits.set_shared_inputs(inputs, None, &self.saved);
+        self.examine([(job.files(Some(inputs)), None)].into_iter())
+    }
+
     /// Removes the batch's own outputs from the job's `inputs`, unless it reads them by a name in `params`.
     pub fn select_inputs(&self, job: &SingleJob<'_>, inputs: &mut InputFiles, params: &Json) -> io::Result<()> {
         let outputs = job.outputs.files.iter().map(|path| name_in_job(path));
@@ -51,14 +71,7 @@ impl Transaction<Opened> {
         }
         let is_shared = !self.merges() && inputs.is_none() && draft.options.after.is_none();
         let transaction = self.begin_with(plan, inputs, &draft.content, is_shared)?;
-        let is_input = |path: &&PathBuf| inputs.is_some_and(|inputs| inputs.has(path));
-        let files = JobFiles {
-            line: job.line.to_owned(),
-            outputs: job.outputs.files.to_vec(),
-            in_place: job.outputs.files.iter().filter(is_input).cloned().collect(),
-            has_dependencies: job.has_dependencies,
-            ..JobFiles::default()
-        };
+        let files = job.files(inputs);
         if let Decision::Keep(earlier) = transaction.decide(&files, Ok(None))? {
             draft.done_by = Some(earlier);
             if !transaction.run.is_dry_run {

@@ -95,7 +95,7 @@ impl Invocation {
             })
         };
         scan(&mut opened);
-        if opened.unfinished_jobs().is_some()
+        if opened.earlier_jobs().is_some()
             && opened.examine(jobs().map(|job| (job, None))).map_err(|it| it.to_string())?
         {
             scan(&mut opened);

@@ -25,7 +25,7 @@ pub fn words<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Vec<String> {
 }
 
 /// Splits `text` at quote characters only, so that names with spaces stay intact.
-pub fn between_quotes(text: &str) -> impl Iterator<Item = &str> {
+fn between_quotes(text: &str) -> impl Iterator<Item = &str> {
     text.split(|ch| QUOTES.contains(ch))
 }
 

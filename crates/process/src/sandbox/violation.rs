@@ -28,7 +28,6 @@ pub enum SandboxViolation {
 pub(crate) struct SandboxFindings {
     pub(crate) denied: Option<String>,
     pub(crate) violations: Vec<SandboxViolation>,
-    pub(crate) missed_in_home: Vec<String>,
 }
 
 impl fmt::Display for SandboxViolation {

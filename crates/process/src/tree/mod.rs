@@ -204,8 +204,6 @@ pub struct TreeExit {
     pub denied: Option<String>,
     /// The tree's other sandbox violations.
     pub violations: Vec<crate::sandbox::SandboxViolation>,
-    /// The paths, relative to its private home directory, that a sandboxed tree looked for in vain.
-    pub missed_in_home: Vec<String>,
     /// What an observed tree has used.
     pub observed: Option<crate::observer::ObserverFindings>,
 }

@@ -482,7 +482,6 @@ impl TreeWaiter {
                         exceeded_limit: end.breach,
                         denied: end.findings.denied,
                         violations: end.findings.violations,
-                        missed_in_home: end.findings.missed_in_home,
                         observed: end.observed,
                     }));
                 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use mutirao_state_machine::time_requirement::TimeRequirement;
 use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, Output, QueueConfig, StoredJob, StoredState};
-use mutirao_wire::command::{CommandSummary, without_terminal};
+use mutirao_wire::command::without_terminal;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobStatus, JobTask, Needs, StoredOptions, Submit};
@@ -149,7 +149,7 @@ impl Queue {
         if submit.timeout == Some(self.config.job_timeout) && self.config.job_timeout < mutirao_wire::MAX_JOB_TIME {
             extras.get_or_insert_default().stored.is_limit_stated = true;
         }
-        if submit.attempts > Some(1) && CommandSummary::of(&submit.params).specifies_dir {
+        if submit.attempts > Some(1) && super::lost_attempts::has_shared_directory(&submit.params, options) {
             extras.get_or_insert_default().stored.are_attempts_stated = true;
         }
         if let Some(extras) = &mut extras {

@@ -6,9 +6,10 @@
 //! that takes a job over, it is set wherever an attempt may have been lost.
 
 use mutirao_state_machine::attempts::WorkerProcessHistory;
-use mutirao_wire::command::{CommandSummary, LostAttempt};
+use mutirao_wire::command::{CommandSummary, LostAttempt, may_have_setup};
+use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, JobOrder, is_shell};
+use mutirao_wire::{Attempt, JobOptions, JobOrder, Json, is_shell};
 
 use super::job::Job;
 use super::signed_time::SignedTime;
@@ -32,9 +33,19 @@ impl ReturnedWorkers {
     }
 }
 
+/// Whether a job is a command that runs in its `dir` or, without files of its own, in its worker's directory.
+pub(super) fn has_shared_directory(params: &Json, options: Option<&JobOptions>) -> bool {
+    let has_files = |it: &JobOptions| {
+        it.files.as_ref().is_some_and(|set| !is_optional(set.as_str())) || it.after.is_some() || it.checkpoint.is_some()
+    };
+    let is_command = || ["line", "command"].iter().any(|name| params.member(name).is_some());
+    CommandSummary::of(params).specifies_dir
+        || !options.is_some_and(has_files) && !may_have_setup(params) && is_command()
+}
+
 impl Job {
     pub(super) fn has_shared_directory(&self) -> bool {
-        self.params.as_ref().is_some_and(|params| CommandSummary::of(params).specifies_dir)
+        self.params.as_ref().is_some_and(|params| has_shared_directory(params, self.options()))
     }
 
     /// Records that an attempt may have been cut short.

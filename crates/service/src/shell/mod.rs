@@ -257,7 +257,9 @@ fn run(
         let _added = layout.map(ProjectLayout::complete).transpose()?;
         run_to_result(prepared, spec.stdin.as_deref(), context)
     });
-    context.0.workspace.iter().for_each(|workspace| prepared.collect_outside(workspace));
+    if prepared.empty_directory.is_none() {
+        context.0.workspace.iter().for_each(|workspace| prepared.collect_outside(workspace));
+    }
     outcome
 }
 
@@ -305,6 +307,9 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
         observation
             .outside
             .extend(missed.into_iter().map(|path| (escape_path(&path), PathUse { read: true, ..PathUse::default() })));
+        if prepared.reports_only_misses {
+            observed::keep_misses(&mut observation);
+        }
         observed::report(observation, &mut outcome, context);
     }
     outcome
@@ -325,7 +330,6 @@ fn judge(
     if end.denied.is_some() && (end.stopped || !end.status.is_some_and(|status| status.success())) {
         outputs.warn(&outputs.denial_warning());
     }
-    outputs.differences.home_files.clone_from(&end.missed_in_home);
     if prepared.view.is_some() && end.status.is_some_and(|status| !status.success()) {
         let note = outputs.result(None, end)["STDERR"].as_str().and_then(project::namespace_note);
         outputs.warn(note.unwrap_or_default());
@@ -491,6 +495,7 @@ fn execute(
     let tree = Arc::new(tree);
     let to_stop = Arc::clone(&tree);
     outputs.observed_tree = prepared.is_reported.then(|| Arc::downgrade(&tree));
+    outputs.reports_only_misses = prepared.reports_only_misses;
     outputs.empty_directory.clone_from(&prepared.empty_directory);
     outputs.context.0.set_tree(&tree);
     outputs.context.0.allow_raise(&tree);

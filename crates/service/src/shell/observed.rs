@@ -18,11 +18,19 @@ impl PreparedCommand {
         self.sandbox().is_some() || observer::unavailable_reason().is_none()
     }
 
-    /// Makes the command run under the observer, if its client wants that and this worker can do it.
+    /// Makes the command run under the observer, if this worker can do that and the client wants it, or if the command
+    /// may lack files that its client takes for granted.
     pub(super) fn observe(&mut self, layout: Option<&ProjectLayout<'_>>, spec: &CommandSpec, context: &Context) {
-        if spec.observes() && self.is_observable() {
+        let may_lack_files = self.may_be_in_copy || self.sandbox().is_some() && spec.terminal.is_some();
+        if (spec.observes() || may_lack_files && !spec.plain) && self.is_observable() {
             self.observer = self.observer_spec(layout, context);
             self.is_reported = self.observer.is_some();
+            self.reports_only_misses = !spec.observes();
+        }
+        // A command that works in its sandbox's home directory misses the user's settings there.
+        if let (Some(observer), true, None) = (&mut self.observer, self.reports_only_misses, context.files()) {
+            observer.root = None;
+            observer.surroundings.root = None;
         }
     }
 
@@ -53,6 +61,13 @@ pub(super) fn obstruction(findings: &ObserverFindings) -> Option<String> {
         Obstacle::Privileges(program) => format!("{} needs the privileges of a setuid program", quote(program, 32)),
     };
     Some(format!("{why}, which does not work while the job's files are observed; add --plain"))
+}
+
+/// Reduces a report to the outside paths that the command has looked for in vain.
+pub(super) fn keep_misses(observation: &mut Observation) {
+    observation.inside.clear();
+    observation.outside.retain(|_, used| used.is_missed() && !used.is_output());
+    observation.is_incomplete = true;
 }
 
 /// Records the input file that is the command's standard input as read.

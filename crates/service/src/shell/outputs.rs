@@ -53,6 +53,7 @@ pub(super) struct OutputCollector<'a> {
     /// The running command, if it is observed.
     pub(super) observed_tree: Option<Weak<ProcessTree>>,
     pub(super) empty_directory: Option<Arc<EmptyDirectory>>,
+    pub(super) reports_only_misses: bool,
     /// The outside paths that it has missed or created so far.
     noticed: Option<Observation>,
     denial: Denial,
@@ -86,6 +87,7 @@ impl<'a> OutputCollector<'a> {
             differences: TerminalDifferences::default(),
             observed_tree: None,
             empty_directory: None,
+            reports_only_misses: false,
             noticed: None,
             denial: Denial::default(),
             watch: None,
@@ -129,6 +131,9 @@ impl<'a> OutputCollector<'a> {
     pub(super) fn on_output(&mut self, printed: Option<(Stream, &[u8])>) -> Option<Instant> {
         if let Some((stream, bytes)) = printed {
             self.push(stream, bytes);
+            if stream == Stream::Out && self.empty_directory.as_ref().is_some_and(|empty| empty.is_printed_in(bytes)) {
+                self.stop_command();
+            }
             if stream == Stream::Out
                 && let Some(checkpoint) = self.workspace().and_then(|workspace| workspace.checkpoint.as_ref())
             {
@@ -140,9 +145,12 @@ impl<'a> OutputCollector<'a> {
             && let Some(mut noticed) = self.observed_tree.as_ref().and_then(|tree| tree.upgrade()?.take_notice())
         {
             if self.empty_directory.as_ref().is_some_and(|empty| empty.must_stop(&noticed)) {
-                self.observed_tree.iter().filter_map(Weak::upgrade).for_each(|tree| tree.stop(Duration::ZERO));
+                self.stop_command();
             }
             super::observed::use_users_paths(&mut noticed, self.context);
+            if self.reports_only_misses {
+                noticed.outside.retain(|_, used| !used.is_output());
+            }
             self.has_unreported |= self.context.attempt().is_some() && !noticed.outside.is_empty();
             self.noticed = Some(noticed);
         }
@@ -171,6 +179,10 @@ impl<'a> OutputCollector<'a> {
         let next_check = self.watch.as_ref().map(|watch| watch.next_check);
         let next_gpu_check = reports_gpus.then(|| now + PROGRESS_INTERVAL);
         self.has_unreported.then_some(self.next_report).into_iter().chain(next_check).chain(next_gpu_check).min()
+    }
+
+    fn stop_command(&self) {
+        self.observed_tree.iter().filter_map(Weak::upgrade).for_each(|tree| tree.stop(Duration::ZERO));
     }
 
     /// The result that the job gets if it is cancelled now.

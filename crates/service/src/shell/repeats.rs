@@ -1,7 +1,7 @@
 //! Keeps a command in a shared directory from applying a change again that its lost attempt may have applied.
 //!
 //! The observer kills such a command before it appends to or edits a file that has changed since. A command that cannot
-//! be observed runs only if its user has asked for several attempts.
+//! be observed runs only if its user has asked for several attempts, or if it is one such as `echo`.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -25,10 +25,11 @@ const DRIFT: u32 = 1000;
 impl PreparedCommand {
     /// Guards the command if it follows a lost attempt. Fails if it must not run without a guard, and cannot get one.
     pub(super) fn guard(&mut self, spec: &CommandSpec, context: &Context) -> Result<(), Failure> {
-        let (Some(lost), Some(dir)) = (spec.lost_attempt, spec.dir.as_deref().map(Path::new)) else { return Ok(()) };
+        let Some(lost) = spec.lost_attempt else { return Ok(()) };
+        let dir = Path::new(spec.dir.as_deref().unwrap_or("."));
         let is_related = |own: &Path| dir.starts_with(own) || own.starts_with(dir);
         let may_write = self.sandbox().is_none_or(|sandbox| sandbox.writable.iter().any(|own| is_related(own)));
-        if !may_write || ignores_directory(&spec.shell_line()) {
+        if !may_write {
             return Ok(());
         }
         // A sandbox reports what a command uses, but does not guard it.
@@ -39,7 +40,8 @@ impl PreparedCommand {
         let (true, Some(ObserverSpec { guards_since, .. })) = (can_guard, &mut self.observer) else {
             let why = "the command may have changed files, and cannot be observed here. Check them, and run it again with \
                        `mutirao job retry`; if it is safe to repeat, submit it with --attempts";
-            return if lost.may_repeat { Ok(()) } else { Err(interrupted(why, context)) };
+            let is_harmless = ignores_directory(&spec.shell_line());
+            return if lost.may_repeat || is_harmless { Ok(()) } else { Err(interrupted(why, context)) };
         };
         // The command may also use local disks, whose clock is this machine's.
         let now = mutirao_os::disk_time(dir).min(SystemTime::now());

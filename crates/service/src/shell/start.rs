@@ -49,6 +49,10 @@ pub(super) struct PreparedCommand {
     pub(super) inherited: Option<InheritedVariables>,
     /// Whether the client gets the observer's report. A command that is only guarded has none.
     pub(super) is_reported: bool,
+    /// Whether nothing tells if the command's directory is the user's or a copy, as on sshfs.
+    pub(super) may_be_in_copy: bool,
+    /// Whether the client has asked for no report, and gets only the paths that the command has missed.
+    pub(super) reports_only_misses: bool,
     /// Whether the command follows a lost attempt, and fails if the observer may have missed a change.
     pub(super) needs_whole_guard: bool,
     /// Set if it runs in place of a directory that this worker lacks.
@@ -78,6 +82,8 @@ impl PreparedCommand {
             places: Arc::default(),
             inherited: None,
             is_reported: false,
+            may_be_in_copy: false,
+            reports_only_misses: false,
             needs_whole_guard: false,
             empty_directory: None,
             hidden_cards: None,

@@ -10,7 +10,7 @@ use std::process::Command;
 use std::{env, io};
 
 use mutirao_conventions::variables::{ACTIVE_ENV_VARIABLES, is_inherited, is_listed};
-use mutirao_os::fingerprints::{directory_id, directory_of_program, file_version};
+use mutirao_os::fingerprints::{directory_id, directory_of_program};
 use mutirao_process::sandbox::{SandboxPolicy, SandboxSpec};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
@@ -216,7 +216,13 @@ impl PreparedCommand {
                 format!("the worker does not have the program {}", mutirao_wire::quote(name, 64)),
             ));
         }
-        self.compare_directory(terminal);
+        if !terminal.runs_anywhere
+            && let Some((expected, dir)) = terminal.directory.zip(self.command.get_current_dir())
+        {
+            let is_same = directory_id(dir).and_then(|own| own.is_same(expected));
+            self.differences.is_copy = is_same == Some(false);
+            self.may_be_in_copy = is_same.is_none() && terminal.refuses_copy;
+        }
         if terminal.refuses_copy && self.differences.is_copy {
             context.0.set_cause(Cause::NoDirectory);
             return Err(Failure::refused(format!(
@@ -225,23 +231,5 @@ impl PreparedCommand {
             )));
         }
         Ok(())
-    }
-
-    fn compare_directory(&mut self, terminal: &TerminalSnapshot) {
-        let (Some(expected), Some(dir)) = (terminal.directory, self.command.get_current_dir()) else { return };
-        let is_same = directory_id(dir).and_then(|own| own.is_same(expected));
-        if is_same == Some(true) {
-            return;
-        }
-        let Ok(dir) = dir.canonicalize() else { return };
-        let differs = |name: &&String| {
-            let path = dir.join(name).canonicalize().ok();
-            let readable = path.filter(|path| {
-                self.sandbox().is_none_or(|sandbox| sandbox.shared.iter().any(|it| path.starts_with(it)))
-            });
-            readable.and_then(|path| file_version(&path)) != Some(terminal.files[*name])
-        };
-        self.differences.files = reportable_names(terminal.files.keys().take(MAX_NAMES).filter(differs));
-        self.differences.is_copy = is_same == Some(false);
     }
 }

@@ -83,14 +83,11 @@ pub struct TerminalSnapshot {
     /// How many levels the working directory is below the root of its project. `None` for the root itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub depth: Option<usize>,
-    /// Checksums of the files in the working directory that the command mentions.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub files: BTreeMap<String, u16>,
     /// The entries of the client's working directory. With these, a worker that lacks it may observe the command in an
     /// empty one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub entries: Option<NameFilter>,
-    /// Whether a worker that lacks the client's working directory may run the command in its own, unobserved.
+    /// Whether a worker that lacks the client's working directory may run the command in its own if it cannot observe it.
     #[serde(skip_serializing_if = "Not::not")]
     pub runs_anywhere: bool,
     /// Whether a worker must refuse the command if it has only a copy of the client's working directory, rather than
@@ -110,8 +107,7 @@ pub struct TerminalSnapshot {
     pub places: Option<super::places::UserPlaces>,
 }
 
-/// How a command's environment on the worker differed from its [`TerminalSnapshot`]. Each list holds names from the
-/// snapshot's field of the same name.
+/// How a command's environment on the worker differed from its [`TerminalSnapshot`].
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
 pub struct TerminalDifferences {
@@ -121,8 +117,6 @@ pub struct TerminalDifferences {
     /// Whether the project has more files than the worker refreshes, so that the command may have seen old ones.
     #[serde(skip_serializing_if = "Not::not")]
     pub may_be_stale: bool,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub files: Vec<String>,
     /// The programs that the command started whose version on the worker differs from the submitter's at the same path.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub versions: Vec<String>,
@@ -132,9 +126,6 @@ pub struct TerminalDifferences {
     /// Whether the command uses `SLURM_JOB_ID`, and got the same value as the other jobs of its allocation.
     #[serde(skip_serializing_if = "Not::not")]
     pub shares_slurm_id: bool,
-    /// The paths relative to `~` that a sandboxed command looked for in vain. The client checks whether it has them.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub home_files: Vec<String>,
     /// The GPUs that a command without one could not see, because other jobs held them when it started.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub hidden_gpus: Vec<String>,

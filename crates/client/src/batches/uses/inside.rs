@@ -26,7 +26,7 @@ pub(crate) struct SentFiles {
     pub entries: Fingerprints,
     /// The batch's unedited outputs, which are not compared.
     outputs: HashSet<String>,
-    /// The paths whose uses no report shows, because the worker reads them or keeps them elsewhere.
+    /// The paths whose uses no report shows, because the worker reads them.
     unobserved: Vec<String>,
 }
 
@@ -67,8 +67,7 @@ impl SentFiles {
     pub(crate) fn of(inputs: &InputFiles) -> SentFiles {
         let entry = |(name, node)| Some((escape(name), fingerprint(FileVersion::of(node))?));
         let entries = Fingerprints::from_iter(inputs.compared().iter().filter_map(entry));
-        let mut unobserved = Vec::from_iter(inputs.datasets().iter().map(escape));
-        unobserved.extend(entries.contains_key(PARAMS_MARK).then(|| PARAMS_FILE.to_owned()));
+        let unobserved = Vec::from_iter(entries.contains_key(PARAMS_MARK).then(|| PARAMS_FILE.to_owned()));
         let is_left_out = |path: &String| entries.get(path).is_none_or(|it| *it == DIRECTORY);
         let outputs = inputs.batch_outputs().map(escape).filter(is_left_out).collect();
         SentFiles { entries, outputs, unobserved }

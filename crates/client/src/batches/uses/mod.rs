@@ -26,7 +26,7 @@ use mutirao_files::listing::unescape;
 use mutirao_os::nanoseconds_of;
 use mutirao_wire::batch::{BatchJob, BatchQuery, digest};
 use mutirao_wire::changed_paths::{ChangedPaths, Fingerprints};
-use mutirao_wire::observation::{OBSERVED_FIELD, Observation, PathUse};
+use mutirao_wire::observation::{OBSERVED_FIELD, Observation, PathUse, unescape_path};
 use mutirao_wire::text::counted;
 use mutirao_wire::{BatchName, JobId, JobStatus, quote};
 
@@ -39,7 +39,7 @@ use crate::engine::Error;
 use crate::engine::results::CollectedJob;
 use crate::files::inputs::InputFiles;
 use crate::masters::through_outage;
-use crate::user_files::locked;
+use crate::user_files::{canonical, locked};
 
 /// The maximum number of changed files that a message names.
 pub(crate) const MAX_NAMED: usize = 5;
@@ -173,7 +173,8 @@ impl BatchUses {
             }
         }
         let inputs = JobInputs { layers: [shared.0, own.0], datasets: digest(new.datasets.values()) };
-        if new.shared.or(new.own).is_some() && record.inputs.get(&new.files) != Some(&inputs) {
+        let has_inputs = new.shared.or(new.own).is_some() || !new.datasets.is_empty();
+        if has_inputs && record.inputs.get(&new.files) != Some(&inputs) {
             record.write(&<UseLine>::Inputs(new.files, inputs));
         }
     }
@@ -322,7 +323,18 @@ impl UsesState {
         self.shared_changes.entry(old.layers[0]).or_insert_with(|| shared.changes_since(old_shared, is_own));
         let layers = [(&self.shared_changes[&old.layers[0]], shared), (&own.changes_since(old_own, is_own), own)];
         let changed = changed_inputs(self.report_of(earlier), &layers, &new.unobserved);
-        (!changed.is_empty() || old.datasets == digest(new.datasets.values())).then_some(changed)
+        // The uses of a dataset that stays in place are compared like all outside paths. A report without any may have
+        // left them out, as it does in the system's directories.
+        let is_observed = |path: &String| {
+            let top = canonical(path.as_ref());
+            let is_below = |used: &String| unescape_path(used).starts_with(&top);
+            !new.unobserved.contains(path) && self.report_of(earlier).is_some_and(|it| it.outside.keys().any(is_below))
+        };
+        let are_datasets_checked = || {
+            old.datasets == digest(new.datasets.values())
+                || !new.datasets.is_empty() && new.datasets.keys().all(is_observed)
+        };
+        (!changed.is_empty() || are_datasets_checked()).then_some(changed)
     }
 
     /// With `-j 1`, a file that the jobs before this one have left otherwise than the job has seen it.

@@ -105,10 +105,7 @@ impl RelayedProject {
         let mut own_path = OwnPathCheck::new(&self.project, &inputs, move || is_offered);
         if self.snapshots.is_empty() {
             let environments = self.project.environments_note(&inputs, request.has_software);
-            [self.project.upload_note(&inputs), environments, own_path.warning()]
-                .iter()
-                .flatten()
-                .for_each(|it| note(it));
+            [self.project.upload_note(&inputs), environments].iter().flatten().for_each(|it| note(it));
         }
         let needs_own_path = own_path.is_needed(iter::empty()).map_err(io::Error::other)?;
         let mut spec = CommandSpec::default();

@@ -3,7 +3,7 @@
 //! ```text
 //!   inherited   decides which of the terminal's variables a job gets;  sets: uploads them
 //!   programs    describes the programs on the terminal's `PATH`
-//!   survey      finds the files that a command mentions, so that its worker can compare
+//!   survey      describes the user's directory, so that a worker can tell whether it has it
 //!   warnings    turns the differences that workers report into one warning each
 //! ```
 

@@ -1,6 +1,5 @@
-//! Finds the files that a command mentions, so that its worker can tell whether it has the user's working directory.
-//!
-//! It scans the command, its setup and the scripts that they refer to, by a word-based heuristic.
+//! Describes the user's working directory, so that a command's worker can tell whether it has it. It also finds the
+//! `#SBATCH` lines in the shell scripts that a command names.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -9,7 +8,7 @@ use std::{env, fs};
 
 use mutirao_conventions::variables::is_listed;
 use mutirao_files::TreePath;
-use mutirao_os::fingerprints::{directory_id, file_version, read_script};
+use mutirao_os::fingerprints::{directory_id, read_script};
 use mutirao_os::observed::names_in;
 use mutirao_slurm::directives::{JOB_NAME, SbatchDirectives};
 use mutirao_wire::command::CommandSpec;
@@ -24,7 +23,7 @@ const SHELLS: &str = "sh bash dash zsh ksh";
 /// The maximum number of distinct words in one text that are looked up as files.
 const MAX_LOOKUPS: usize = 2000;
 
-/// How many scripts and file versions are remembered.
+/// How many scripts are remembered.
 const MAX_CACHED: usize = 1000;
 
 /// The files that a command line or script mentions.
@@ -52,9 +51,6 @@ pub struct TerminalSurvey {
     /// The entries of `cwd`, once they are needed.
     entries: OnceLock<Option<NameFilter>>,
     scripts: HashMap<PathBuf, Arc<ScriptMentions>>,
-    versions: HashMap<PathBuf, Option<u16>>,
-    /// The first script with `#SBATCH` lines that a job runs, and that job's command line.
-    sbatch_script: Option<(Arc<ScriptMentions>, String)>,
     has_warned: bool,
 }
 
@@ -70,19 +66,6 @@ impl TerminalSurvey {
     pub(crate) fn describe(&mut self, spec: &CommandSpec) -> TerminalSnapshot {
         let dir = self.cwd.join(spec.dir.as_deref().unwrap_or_default());
         let line = spec.line.clone().unwrap_or_else(|| shell_line(&spec.command));
-        let setup = spec.setup.as_ref().map(|setup| shell_line(&setup.command));
-        let mut all = Vec::from_iter([&line].into_iter().chain(&setup).map(|line| Arc::new(search(line, true, &dir))));
-        let mut files: Vec<String> = Vec::new();
-        while files.len() < MAX_NAMES
-            && let Some(file) = all.iter().flat_map(|it| &it.files).find(|file| !files.contains(file)).cloned()
-        {
-            all.push(self.search_file(&dir, &file));
-            files.push(file);
-        }
-        if !self.has_warned && !all.iter().any(|it| it.calls_sbatch && it.directives.is_none()) {
-            self.sbatch_script = all.iter().find(|it| it.directives.is_some()).map(|it| (Arc::clone(it), line.clone()));
-        }
-
         let mut terminal =
             TerminalSnapshot { umask: cfg!(unix).then(mutirao_os::umask), ..TerminalSnapshot::default() };
         terminal.only_named_paths = spec.project.is_some();
@@ -92,23 +75,32 @@ impl TerminalSurvey {
         // Have the worker compare the job's directory with the local one only if it is at or below the current
         // directory. Any other directory is assumed to be meant as a path on the worker.
         if spec.dir.as_ref().is_some_and(|dir| Path::new(dir).starts_with(&self.cwd)) {
-            terminal.runs_anywhere = setup.is_none() && shell::ignores_directory(&line);
-            if !terminal.runs_anywhere {
-                self.add_directory(&mut terminal, &dir, files);
-                // The observer does not see a command ask where it is.
-                let asks_where = ["pwd", "PWD", "getwd", "cwd", "realpath"].iter().any(|word| line.contains(word));
-                if self.refuses_copy && dir == self.cwd && terminal.files.is_empty() && !asks_where {
-                    terminal.entries.clone_from(self.entries.get_or_init(|| entries_of(&dir)));
-                }
-            }
+            terminal.runs_anywhere = spec.setup.is_none() && shell::ignores_directory(&line);
+            self.add_directory(&mut terminal, &dir);
         }
         terminal
     }
 
-    /// A warning that the `#SBATCH` lines of the job just described are ignored. It is returned at most once per run.
+    /// A warning that the `#SBATCH` lines of a script that this job runs are ignored. It is returned at most once per run.
     pub(crate) fn sbatch_warning(&mut self, spec: &CommandSpec, is_only_job: bool) -> Option<String> {
-        let (script, line) = self.sbatch_script.take()?;
-        let directives = script.directives.as_ref()?;
+        if self.has_warned {
+            return None;
+        }
+        let dir = self.cwd.join(spec.dir.as_deref().unwrap_or_default());
+        let line = spec.line.clone().unwrap_or_else(|| shell_line(&spec.command));
+        let setup = spec.setup.as_ref().map(|setup| shell_line(&setup.command));
+        let mut all = Vec::from_iter([&line].into_iter().chain(&setup).map(|line| Arc::new(search(line, &dir))));
+        let mut files: Vec<String> = Vec::new();
+        while files.len() < MAX_NAMES
+            && let Some(file) = all.iter().flat_map(|it| &it.files).find(|file| !files.contains(file)).cloned()
+        {
+            all.push(self.search_file(&dir, &file));
+            files.push(file);
+        }
+        if all.iter().any(|it| it.calls_sbatch && it.directives.is_none()) {
+            return None;
+        }
+        let directives = all.iter().find_map(|it| it.directives.as_ref())?;
         self.has_warned = true;
         let advice = if spec.env.contains_key(JOB_NAME) {
             "Only the options of this command apply.".to_owned()
@@ -118,19 +110,15 @@ impl TerminalSurvey {
         Some(format!("warning: the #SBATCH lines of {} are ignored. {advice}", directives.file))
     }
 
-    fn add_directory(&mut self, terminal: &mut TerminalSnapshot, dir: &Path, files: Vec<String>) {
+    fn add_directory(&mut self, terminal: &mut TerminalSnapshot, dir: &Path) {
         terminal.refuses_copy = self.refuses_copy;
         terminal.run = Some(self.run);
         let root = self.root.get_or_insert_with(|| super::project_root(&self.cwd));
         terminal.depth = dir.strip_prefix(root).ok().map(|below| below.iter().count()).filter(|depth| *depth > 0);
         self.directory.take_if(|(known, _)| known != dir);
         terminal.directory = self.directory.get_or_insert_with(|| (dir.to_owned(), directory_id(dir))).1;
-        if self.versions.len() > MAX_CACHED {
-            self.versions.clear();
-        }
-        for file in files.into_iter().filter(|file| dir.join(file).starts_with(dir)) {
-            let version = *self.versions.entry(dir.join(&file)).or_insert_with_key(|path| file_version(path));
-            terminal.files.extend(version.map(|version| (file, version)));
+        if self.refuses_copy && dir == self.cwd {
+            terminal.entries.clone_from(self.entries.get_or_init(|| entries_of(dir)));
         }
     }
 
@@ -140,22 +128,14 @@ impl TerminalSurvey {
             return Arc::clone(known);
         }
         let mut found = ScriptMentions::default();
-        // Scan a Makefile as a shell script, which finds the files in its recipes.
-        let is_makefile = file == "Makefile";
-        let script = if links::follow(&path).is_err() {
-            None
-        } else if is_makefile {
-            fs::read_to_string(&path).ok().map(|text| text.replace("$(", "${"))
-        } else {
-            read_script(&path)
-        };
-        if let Some(script) = script {
+        if links::follow(&path).is_ok()
+            && let Some(script) = read_script(&path)
+        {
             let interpreter = script.lines().next().and_then(|line| line.strip_prefix("#!")).unwrap_or_default();
-            let is_shell = is_makefile
-                || file.ends_with("sh")
-                || SHELLS.split(' ').any(|it| shell::mentions_program(interpreter, it));
-            let lines = script.lines().filter(|line| !line.trim_start().starts_with('#'));
-            found = search(&Vec::from_iter(lines).join("\n"), is_shell, dir);
+            if file.ends_with("sh") || SHELLS.split(' ').any(|it| shell::mentions_program(interpreter, it)) {
+                let lines = script.lines().filter(|line| !line.trim_start().starts_with('#'));
+                found = search(&Vec::from_iter(lines).join("\n"), dir);
+            }
             found.directives = SbatchDirectives::parse(file, &script);
         }
         if self.scripts.len() > MAX_CACHED {
@@ -180,9 +160,8 @@ fn entries_of(dir: &Path) -> Option<NameFilter> {
     Some(NameFilter::of(&names))
 }
 
-fn search(text: &str, is_shell: bool, dir: &Path) -> ScriptMentions {
-    let mut paths = if is_shell { shell::possible_paths(text, false) } else { paths_in_code(text) };
-    paths.extend((is_shell && shell::mentions_program(text, "make")).then(|| "Makefile".to_owned()));
+fn search(text: &str, dir: &Path) -> ScriptMentions {
+    let paths = shell::possible_paths(text, false);
     let mut seen = BTreeSet::new();
     let distinct = paths.iter().filter(|path| path.len() < 200 && seen.insert(*path)).take(MAX_LOOKUPS);
     // Skip devices and system files. Reading `/dev/stdin`, for example, could consume the jobs' input values.
@@ -190,7 +169,7 @@ fn search(text: &str, is_shell: bool, dir: &Path) -> ScriptMentions {
     ScriptMentions {
         files: distinct.filter(is_file).take(MAX_NAMES).cloned().collect(),
         directives: None,
-        calls_sbatch: is_shell && shell::mentions_program(text, "sbatch"),
+        calls_sbatch: shell::mentions_program(text, "sbatch"),
     }
 }
 
@@ -216,39 +195,5 @@ fn shell_line(command: &[String]) -> String {
             _ => format!("{line}\n{}", shell::quoted_line(arguments)),
         },
         _ => shell::quoted_line(command),
-    }
-}
-
-/// The string literals of a script, and the modules that Python would import from its directory.
-fn paths_in_code(text: &str) -> Vec<String> {
-    let imports = text.lines().filter_map(|line| line.strip_prefix("import ").or(line.strip_prefix("from ")));
-    let modules = imports.filter_map(|rest| Some(rest.split([' ', ',']).next()?.replace('.', "/") + ".py"));
-    modules.chain(shell::between_quotes(text).filter(|part| !part.contains('\n')).map(str::to_owned)).collect()
-}
-
-#[cfg(all(test, unix))]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn the_snapshot_has_the_files_that_a_command_and_its_scripts_mention() {
-        let dir = tempfile::tempdir().unwrap();
-        for (name, text) in [
-            ("Makefile", "all:\n\techo"),
-            ("run.sh", "# b.py\n./run.sh"),
-            ("a.py", "#!/usr/bin/env fit\nimport b\n"),
-            ("b.py", ""),
-        ] {
-            fs::write(dir.path().join(name), text).unwrap();
-        }
-        let mut survey = TerminalSurvey::new(dir.path().to_owned());
-        for (line, expected) in
-            [("echo $PWD > b.py", ""), ("make", "Makefile"), ("./run.sh", "./run.sh"), ("./a.py", "./a.py b.py")]
-        {
-            let found = survey.describe(&json!({"command": ["sh", "-c", line], "dir": dir.path()}).into());
-            assert_eq!(Vec::from_iter(found.files.into_keys()).join(" "), expected, "{line}");
-        }
     }
 }

@@ -1,10 +1,8 @@
 //! Tells the user how the environment of finished jobs differed from the terminal. Each difference is reported once.
 
 use std::collections::{BTreeSet, HashSet};
-use std::path::{Component, Path};
 use std::sync::{Mutex, PoisonError};
 
-use mutirao_wire::observation::OBSERVED_FIELD;
 use mutirao_wire::terminal::{DIFFERENCES, SEND_DIRECTORY, SHARED_SLURM_ID, TerminalDifferences};
 use mutirao_wire::text::one_line;
 use mutirao_wire::{JobStatus, JobView, Json, ServerId};
@@ -13,9 +11,6 @@ use crate::connection::Connection;
 use crate::engine::checkpoints::result_field;
 use crate::engine::{EngineEvent, EventHandler};
 use crate::question::list_workers;
-
-/// The maximum number of differing files to report. In a stale copy of the directory, every job's input may differ.
-const MAX_FILES: usize = 20;
 
 /// The credentials that jobs of this process did not get, until a failure has named them.
 static WITHHELD: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
@@ -39,9 +34,6 @@ fn withheld_note() -> Option<String> {
 pub struct TerminalWarnings {
     /// The warnings already shown. Each has the id of the worker if it is specific to one.
     reported: HashSet<(Option<ServerId>, String)>,
-    files: HashSet<String>,
-    /// The paths below `~` that have been reported.
-    home_files: HashSet<String>,
     has_named_withheld: bool,
 }
 
@@ -71,27 +63,6 @@ impl TerminalWarnings {
         );
         if found.is_copy && self.reported.insert((job.worker.clone(), copy.clone())) {
             new.push(copy);
-        }
-        let mut files = found.files;
-        files.retain(|file| self.files.len() < MAX_FILES && self.files.insert(file.clone()));
-        if !files.is_empty() {
-            let more = if self.files.len() == MAX_FILES { " and perhaps more" } else { "" };
-            new.push(format!("does not have your version of {}{more}; send it with --input", files.join(", ")));
-        }
-        // An observed job that has missed a setting is refused.
-        let is_observed = job.result.as_ref().is_some_and(|result| result.member(OBSERVED_FIELD).is_some());
-        if let (Some(home), false) = (std::env::home_dir(), is_observed) {
-            let mut missed = found.home_files;
-            missed.retain(|path| {
-                self.home_files.len() < MAX_FILES && has_setting(&home, path) && self.home_files.insert(path.clone())
-            });
-            if !missed.is_empty() {
-                new.push(format!(
-                    "runs jobs in a sandbox, where the command looked for your ~/{} in vain, so its result may differ; \
-                     send that with --input and use a relative path, or add --local",
-                    missed.join(", ~/")
-                ));
-            }
         }
         if new.is_empty() {
             return;
@@ -124,18 +95,6 @@ fn gpu_clauses(found: &TerminalDifferences) -> impl Iterator<Item = (&'static st
     hidden.into_iter().chain(used)
 }
 
-/// Whether a command that looked for `path` below the directory `home` would have found something there. A neighbour
-/// may have chosen the path, so it is only tested, and cannot lead elsewhere.
-fn has_setting(home: &Path, path: &str) -> bool {
-    // Programs look for these directories before they look for anything in them.
-    const PARENTS: [&str; 3] = [".config", ".local", ".local/share"];
-    let path = Path::new(path);
-    let full_path = home.join(path);
-    path.components().all(|part| matches!(part, Component::Normal(_)))
-        && !PARENTS.iter().any(|parent| path == Path::new(parent))
-        && (full_path.is_file() || full_path.read_dir().is_ok_and(|mut entries| entries.next().is_some()))
-}
-
 /// Describes the environment differences, each as a clause that follows "worker NAME".
 fn describe_differences(found: &TerminalDifferences) -> Vec<String> {
     let mut clauses = Vec::new();
@@ -157,20 +116,4 @@ fn describe_differences(found: &TerminalDifferences) -> Vec<String> {
     }));
     clauses.extend(found.shares_slurm_id.then(|| SHARED_SLURM_ID.to_owned()));
     clauses
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_files_and_directories_with_content_below_the_home_directory_are_settings() {
-        let home = tempfile::tempdir().unwrap();
-        std::fs::create_dir_all(home.path().join(".config/empty")).unwrap();
-        std::fs::create_dir_all(home.path().join(".config/tool/rc")).unwrap();
-        std::fs::write(home.path().join(".rc"), "").unwrap();
-        let absolute = home.path().join(".rc").display().to_string();
-        let paths = [".rc", ".config/tool", ".config", ".config/empty", ".other", ".config/../.rc", &absolute];
-        assert_eq!(paths.map(|path| has_setting(home.path(), path)), [true, true, false, false, false, false, false]);
-    }
 }

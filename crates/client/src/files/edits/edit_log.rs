@@ -68,7 +68,10 @@ pub(super) struct EditJob {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uses: Option<JobUses>,
     pub stage: SaveStage,
-    /// What had changed when a later run kept the job, as in a message.
+    /// Whether the observer has seen it neither read, append to nor remove a file that it has changed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub only_overwrites: bool,
+    /// What had changed when a run of release 0.7 kept the job, as in a message.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub outdated_by: BTreeSet<String>,
     /// Whether a later run has begun to undo these changes. Files may be missing if that run was killed.

@@ -37,7 +37,7 @@ use self::edit_log::{EditJob, EditLog, EditLogLine, EditRun, FileEdit, SaveStage
 use self::history::{EditHistory, digest_of};
 pub use self::report::RepeatRefusal;
 use self::report::{RefusalCause, RepeatOutcome};
-use self::rule::{FilesState, FinishedJob, JobEffect, Repetition, Verdict, decide};
+use self::rule::{FilesState, FinishedJob, Repetition, Verdict, decide};
 use self::uses::EditUses;
 use super::incidental::NamedPaths;
 use super::inputs::InputFiles;
@@ -147,23 +147,18 @@ impl EditTracker {
         }))
     }
 
-    /// Loads a tracker for each command in the current directory that has left something to the one that collects
-    /// `batch`: jobs with unsaved files, or a warning that it may not have lived to print.
+    /// Loads a tracker for each command in the current directory that has jobs with unsaved files.
     ///
-    /// Rolls back the jobs that a killed client was saving. `saved` is `None` if no files will be saved.
-    pub(crate) fn unfinished(batch: &BatchName, saved: Option<&SavedOutputs>) -> Vec<EditTracker> {
+    /// Rolls back the jobs that a killed client was saving.
+    pub(crate) fn unfinished(saved: &SavedOutputs) -> Vec<EditTracker> {
         let states = EditLog::all().map(|log| {
             let mut state = EditTrackerState { log, is_run_stored: true, ..EditTrackerState::default() };
-            if let Some(saved) = saved {
-                state.log.roll_back(saved);
-                let awaited = state.log.jobs.values().filter(|job| !matches!(job.stage, SaveStage::Saved(..)));
-                state.accepted = awaited.map(|job| (job.id.clone(), job.clone())).collect();
-            }
-            state.recall_outdated(batch);
+            state.log.roll_back(saved);
+            let awaited = state.log.jobs.values().filter(|job| !matches!(job.stage, SaveStage::Saved(..)));
+            state.accepted = awaited.map(|job| (job.id.clone(), job.clone())).collect();
             state
         });
-        let has_work = |state: &EditTrackerState| !state.accepted.is_empty() || state.outcome.outdated > 0;
-        states.filter(has_work).map(|state| EditTracker(Mutex::new(state))).collect()
+        states.filter(|state| !state.accepted.is_empty()).map(|state| EditTracker(Mutex::new(state))).collect()
     }
 
     /// Whether an earlier run has edited or merged files, and has not finished.
@@ -172,9 +167,12 @@ impl EditTracker {
         log.jobs.values().any(|job| !job.edits().is_empty() && history.unfinished_runs.contains(&job.run))
     }
 
-    /// The number of jobs that earlier runs have recorded.
-    pub(crate) fn earlier_jobs(&self) -> usize {
-        locked(&self.0).log.jobs.len()
+    /// The number of jobs that earlier runs have recorded, if the changes of some may have to be taken back.
+    pub(crate) fn earlier_jobs(&self) -> Option<usize> {
+        let is_unfinished = self.is_unfinished();
+        let EditTrackerState { log, run, .. } = &*locked(&self.0);
+        let has_edits = run.updated.is_some() && log.jobs.values().any(|job| !job.edits().is_empty());
+        (is_unfinished || has_edits).then_some(log.jobs.len())
     }
 
     /// The versions of files between which the jobs of earlier runs have edited them.
@@ -232,13 +230,15 @@ impl EditTracker {
         };
         for (earlier, judgement) in &mut judged {
             if state.run.updated.is_some()
+                && state.history.unfinished_runs.contains(&earlier.run)
                 && judgement.verdict == Verdict::Keep
                 && earlier.edited_paths().any(is_discarded)
             {
                 judgement.verdict = Verdict::RunOnOldVersions;
             }
         }
-        state.replaced_run = judged.first().map(|(earlier, _)| earlier.run.clone());
+        let mut runs = judged.iter().map(|(earlier, _)| &earlier.run);
+        state.replaced_run = runs.find(|run| state.history.unfinished_runs.contains(*run)).cloned();
         let with = |verdict| Vec::from_iter(judged.iter().filter(|(_, judgement)| judgement.verdict == verdict));
         state.refusal(&with(Verdict::Refuse)).map_or(Ok(()), Err)?;
         let outdated = if state.is_dry_run { Vec::new() } else { with(Verdict::RunOnOldVersions) };
@@ -289,24 +289,19 @@ impl EditTracker {
         if is_continued && !state.run.id.is_empty() && outcome.continued_runs.insert(earlier.run.clone()) {
             saved.files.continue_run(&earlier.run);
         }
-        if verdict == Verdict::RunOnEdits {
-            outcome.repeated.extend(earlier.edited_paths());
-        }
-        if !matches!(verdict, Verdict::Keep | Verdict::KeepOutdated) {
+        if verdict != Verdict::Keep {
             state.unsent.insert(candidate.number, new);
             return Ok(None);
         }
         earlier.edits().iter().for_each(|edit| saved.mark_current(&edit.path));
         outcome.kept.insert(earlier.id.clone());
         outcome.oldest = outcome.oldest.into_iter().chain(earlier.saved_at()).min();
-        outcome.outdated += usize::from(verdict == Verdict::KeepOutdated);
-        outcome.changes.extend(judgement.changes.iter().cloned());
         let id = JobId::new(&earlier.id);
         state.store(EditJob {
             id: earlier.id,
             stage: earlier.stage,
             uses: earlier.uses,
-            outdated_by: judgement.changes,
+            only_overwrites: earlier.only_overwrites,
             ..new
         });
         Ok(id)
@@ -353,8 +348,9 @@ impl EditTracker {
         let report = if is_needed { outputs.observation().ok().flatten() } else { None };
         let state = &mut *locked(&edits.0);
         let since = state.log.runs.get(&job.run).map_or(0, |run| run.began);
+        let only_overwrites = report.as_ref().is_some_and(uses::only_overwrites);
         let uses = report.map(|report| JobUses { since, report: uses::without_outputs(report) });
-        state.store(EditJob { stage, uses, ..job });
+        state.store(EditJob { stage, uses, only_overwrites, ..job });
         Ok(merged)
     }
 
@@ -368,54 +364,13 @@ impl EditTracker {
         }
     }
 
-    /// The messages for the user about this batch's skipped and repeated edits.
+    /// The messages for the user about this batch's skipped edits.
     pub(crate) fn report(&self, batch: &str) -> SaveReport {
         locked(&self.0).outcome.report(batch)
     }
 }
 
-/// Which of the inputs that a retry `replaces` make successful jobs outdated, and how many jobs those are. `succeeded`
-/// and `retried` have the command lines of the batch's jobs.
-pub fn outdated_by_retry(
-    replaces: &[PathBuf],
-    succeeded: &[String],
-    retried: &[String],
-    project: Option<&Project>,
-) -> (usize, BTreeSet<PathBuf>) {
-    let replaced = Vec::from_iter(replaces.iter().map(|path| (path, TreePath::from_path(path).unwrap_or_default())));
-    let names = |line: &String| {
-        let named = NamedPaths::of(line, project);
-        HashSet::<&PathBuf>::from_iter(replaced.iter().filter(|(_, it)| named.reads(it)).map(|(path, _)| *path))
-    };
-    let named_by_any = HashSet::<_>::from_iter(succeeded.iter().chain(retried).flat_map(names));
-    let mut outdated = (0, BTreeSet::new());
-    for own in succeeded.iter().map(names) {
-        let changed = Vec::from_iter(replaces.iter().filter(|path| own.contains(path) || !named_by_any.contains(path)));
-        let job = FinishedJob {
-            effect: JobEffect::WroteOutputs,
-            files: FilesState::AsLeft,
-            is_changed: !changed.is_empty(),
-            is_recent: true,
-        };
-        if decide(Repetition::Retry, job) == Verdict::KeepOutdated {
-            outdated.0 += 1;
-            outdated.1.extend(changed.into_iter().cloned());
-        }
-    }
-    outdated
-}
-
 impl EditTrackerState {
-    /// Counts the outdated results that the unfinished runs of `batch` have kept.
-    fn recall_outdated(&mut self, batch: &BatchName) {
-        let mut runs = self.log.unfinished_runs();
-        runs.retain(|run| self.log.runs.get(run).is_some_and(|run| run.batch.as_deref() == Some(batch.as_str())));
-        for job in self.log.jobs.values().filter(|job| runs.contains(&job.run) && !job.outdated_by.is_empty()) {
-            self.outcome.outdated += 1;
-            self.outcome.changes.extend(job.outdated_by.iter().cloned());
-        }
-    }
-
     /// The record for the next job, which has no id yet, and the inputs that only it gets.
     fn describe(&mut self, candidate: &EditCandidate<'_>, saved: &SavedOutputs) -> (EditJob, SentFiles) {
         let cwd = canonical(Path::new("."));
@@ -446,6 +401,7 @@ impl EditTrackerState {
             own_files: (!candidate.has_setup).then(|| own.entries.clone()),
             uses: None,
             stage: SaveStage::Awaited,
+            only_overwrites: false,
             outdated_by: BTreeSet::new(),
             is_taken_back: false,
         };
@@ -472,19 +428,27 @@ impl EditTrackerState {
         let files = self.history.files_of(earlier, new);
         let inside = self.uses.changed_inside(earlier, run, own, &self.history);
         let outside = self.uses.changed_outside(earlier);
-        let mut changes = BTreeSet::new();
-        let is_changed = if repetition == Repetition::NextUpdate {
-            let has_changed = || self.history.has_changed_since_update(earlier, new);
-            has_dependencies || outside.is_some() || inside.map_or_else(has_changed, |inside| !inside.is_empty())
-        } else {
-            changes = &inside.unwrap_or_else(|| self.history.changed_inputs(earlier, new)) | &earlier.outdated_by;
-            changes.extend(outside);
-            changes.extend(files.changed.first().map(|path| format_paths([path])));
-            changes.extend(has_dependencies.then(|| "any of their dependencies".to_owned()));
-            !changes.is_empty() || earlier.is_taken_back
+        let is_next_update = repetition == Repetition::NextUpdate;
+        let mut changes = match inside {
+            Some(changes) => changes,
+            None if !is_next_update => self.history.changed_inputs(earlier, new),
+            None if self.history.has_changed_since_update(earlier, new) => ["their inputs".to_owned()].into(),
+            None => BTreeSet::new(),
         };
-        let verdict =
-            decide(repetition, FinishedJob { effect: files.effect, files: files.state, is_changed, is_recent });
+        if !is_next_update {
+            changes.extend(earlier.outdated_by.iter().cloned());
+            changes.extend(files.changed.first().map(|path| format_paths([path])));
+        }
+        changes.extend(outside);
+        changes.extend(has_dependencies.then(|| "any of their dependencies".to_owned()));
+        let job = FinishedJob {
+            effect: files.effect,
+            files: files.state,
+            is_changed: !changes.is_empty() || earlier.is_taken_back,
+            is_recent,
+            only_overwrites: earlier.only_overwrites,
+        };
+        let verdict = decide(repetition, job);
         Some(Judgement { verdict, files: files.state, changed_files: files.changed, changes })
     }
 

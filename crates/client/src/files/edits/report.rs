@@ -1,4 +1,4 @@
-//! The messages about the finished jobs that a repeated command keeps, runs again or refuses.
+//! The messages about the finished jobs that a repeated command keeps or refuses.
 
 use std::collections::{BTreeSet, HashSet};
 use std::path::PathBuf;
@@ -8,12 +8,12 @@ use mutirao_os::{PROGRAM, wall_clock};
 use mutirao_wire::time::age_text;
 
 use crate::engine::record::RESUME_WINDOW;
-use crate::files::{SaveReport, format_names, format_paths};
+use crate::files::{SaveReport, format_paths};
 
 /// Repeating a finished job might apply its edit twice, and keeping it might leave a stale result.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the last run of this command is unfinished, and its jobs have modified {}, {}. Running them again might apply an \
+    "the jobs of the last run of this command have modified {}, {}. Running them again might apply an \
      edit twice, so {}. To start from the old files, type `{PROGRAM} batch undo {batch}` and repeat the command{}. To \
      run on the files as they are, add --again",
     format_paths(paths),
@@ -54,20 +54,15 @@ pub(super) struct RepeatOutcome {
     pub kept: HashSet<String>,
     /// When the oldest of them was saved, in Unix seconds.
     pub oldest: Option<u64>,
-    /// How many of them are outdated, and what has changed for those, as in a message.
-    pub outdated: usize,
-    pub changes: BTreeSet<String>,
     /// The ids of the unfinished runs that this one continues.
     pub continued_runs: HashSet<String>,
-    /// The files that will be edited a second time.
-    pub repeated: Vec<PathBuf>,
 }
 
 impl RepeatOutcome {
     pub(super) fn report(&self, batch: &str) -> SaveReport {
         let mut report = SaveReport::default();
         let start_over = format!("type `{PROGRAM} batch undo {batch}` and repeat the command");
-        if self.kept.len() > self.outdated {
+        if !self.kept.is_empty() {
             let age = Duration::from_secs(self.oldest.map_or(0, |time| wall_clock().as_secs().saturating_sub(time)));
             let is_continued = !self.continued_runs.is_empty();
             let since =
@@ -76,22 +71,7 @@ impl RepeatOutcome {
             report.notes.push(format!(
                 "{} of the jobs were not run again, because their changes{since} are in your files already; --again \
                  runs them anyway{advice}",
-                self.kept.len() - self.outdated
-            ));
-        }
-        if self.outdated > 0 {
-            report.warnings.push(format!(
-                "{} of the jobs were not run again, because they have edited their inputs already. Their results may \
-                 be outdated by changes to {}. To redo them, {start_over}",
-                self.outdated,
-                format_names(&self.changes)
-            ));
-        }
-        if !self.repeated.is_empty() {
-            report.warnings.push(format!(
-                "inputs have changed, so jobs run again on {}, which they had modified before. If that applies an \
-                 edit twice, `{PROGRAM} batch undo {batch}` reverts it",
-                format_paths(&self.repeated)
+                self.kept.len()
             ));
         }
         report

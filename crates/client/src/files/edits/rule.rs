@@ -1,12 +1,13 @@
-//! Decides what happens to a successful job when its command is repeated. A result must never be stale without a word,
-//! and an edit must never be applied twice.
+//! Decides what happens to a successful job when its command is repeated. A result must never be stale, and an edit must
+//! never be applied twice.
 //!
 //! After a stopped or partly failed run, the first rule that applies decides:
 //!
-//! 1. Nothing that the job was sent has changed: it is kept.
-//! 2. It has edited the file that is its own input value: it is kept, with a warning.
-//! 3. It ran within the last 20 hours: its changes are taken back, and it runs again on the old versions.
-//! 4. Otherwise a job that has only written outputs runs again, because this may be a daily run. Any other is refused.
+//! 1. Nothing that the job has used has changed: it is kept.
+//! 2. It ran within the last 20 hours: its changes are taken back, and it runs again on the old versions.
+//! 3. Otherwise a job that has only written outputs runs again, because this may be a daily run. Any other is refused.
+//!
+//! After a complete update, the second rule has no deadline.
 
 /// How a job's command is repeated.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -17,8 +18,6 @@ pub(super) enum Repetition {
     Update,
     /// `--update`, after a complete update of the same batch.
     NextUpdate,
-    /// `retry`, which cannot run a successful job again.
-    Retry,
 }
 
 /// What a job has done to the user's files.
@@ -49,17 +48,15 @@ pub(super) struct FinishedJob {
     pub is_changed: bool,
     /// Whether its files were saved within the last 20 hours.
     pub is_recent: bool,
+    /// Whether it is known to have written its files anew, so that their old versions do not matter.
+    pub only_overwrites: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Verdict {
     Keep,
-    /// Keep it, and say that its result is from other inputs.
-    KeepOutdated,
     /// Submit it like a new job. A resumed run or an update may still find an identical one in the batch.
     Run,
-    /// Run it on files that it has edited before, and say so.
-    RunOnEdits,
     /// Take its changes back first. If that is impossible, it is refused.
     RunOnOldVersions,
     /// Start nothing, and let the user choose.
@@ -68,7 +65,7 @@ pub(super) enum Verdict {
 
 pub(super) fn decide(repetition: Repetition, job: FinishedJob) -> Verdict {
     use JobEffect::{EditedOwnValue, ReplacedOtherFiles, WroteOutputs};
-    let FinishedJob { effect, files, is_changed, is_recent } = job;
+    let FinishedJob { effect, files, is_changed, is_recent, only_overwrites } = job;
     let may_keep = match repetition {
         Repetition::Resume { is_long_lived } => {
             is_recent || effect == EditedOwnValue || (is_long_lived && effect == ReplacedOtherFiles)
@@ -80,16 +77,14 @@ pub(super) fn decide(repetition: Repetition, job: FinishedJob) -> Verdict {
         // An update does not send a job's earlier outputs, and compares the rest with the batch.
         (Repetition::Update | Repetition::NextUpdate, _, WroteOutputs) => Verdict::Run,
         (_, FilesState::AsLeft, _) if !is_changed && may_keep => Verdict::Keep,
-        (Repetition::Retry, ..) => Verdict::KeepOutdated,
-        (Repetition::NextUpdate, FilesState::AsLeft, _) => Verdict::RunOnEdits,
+        (Repetition::NextUpdate, FilesState::AsLeft, _) if !only_overwrites => Verdict::RunOnOldVersions,
         (Repetition::NextUpdate, ..) | (_, FilesState::EditedSince, WroteOutputs) => Verdict::Run,
         // A day later, a changed file is a new input.
         (_, FilesState::EditedSince, EditedOwnValue) if !is_recent => Verdict::Run,
         (_, FilesState::EditedSince, _) => Verdict::Refuse,
-        (_, _, EditedOwnValue) => Verdict::KeepOutdated,
         _ if is_recent => Verdict::RunOnOldVersions,
         (_, _, WroteOutputs) => Verdict::Run,
-        (_, _, ReplacedOtherFiles) => Verdict::Refuse,
+        (_, _, EditedOwnValue | ReplacedOtherFiles) => Verdict::Refuse,
     }
 }
 
@@ -102,20 +97,20 @@ mod tests {
     const RESUME: Repetition = Repetition::Resume { is_long_lived: false };
 
     #[test]
-    fn no_result_is_silently_stale_and_no_recent_edit_is_silently_repeated() {
+    fn no_result_is_stale_and_no_edit_is_repeated() {
         let long_lived = Repetition::Resume { is_long_lived: true };
-        for repetition in [RESUME, long_lived, Repetition::Update, Repetition::NextUpdate, Repetition::Retry] {
+        for repetition in [RESUME, long_lived, Repetition::Update, Repetition::NextUpdate] {
             for effect in [WroteOutputs, EditedOwnValue, ReplacedOtherFiles] {
                 for files in [AsLeft, AsBefore, EditedSince] {
                     for (is_changed, is_recent) in [(false, false), (false, true), (true, false), (true, true)] {
-                        let job = FinishedJob { effect, files, is_changed, is_recent };
+                        let job = FinishedJob { effect, files, is_changed, is_recent, only_overwrites: false };
                         match decide(repetition, job) {
                             Verdict::Keep => assert!(!is_changed && files == AsLeft, "{repetition:?} {job:?}"),
                             Verdict::Run if effect != WroteOutputs => {
                                 let is_new_input = !is_recent || repetition == Repetition::NextUpdate;
                                 assert!(files == AsBefore || (files == EditedSince && is_new_input), "{job:?}");
                             }
-                            Verdict::RunOnOldVersions => assert!(is_recent && files == AsLeft, "{job:?}"),
+                            Verdict::RunOnOldVersions => assert!(files == AsLeft, "{job:?}"),
                             _ => {}
                         }
                     }
@@ -126,8 +121,9 @@ mod tests {
 
     #[test]
     fn a_daily_run_keeps_only_the_edits_of_its_own_values() {
-        let verdicts = [WroteOutputs, EditedOwnValue, ReplacedOtherFiles]
-            .map(|effect| decide(RESUME, FinishedJob { effect, files: AsLeft, is_changed: false, is_recent: false }));
+        let old =
+            |effect| FinishedJob { effect, files: AsLeft, is_changed: false, is_recent: false, only_overwrites: false };
+        let verdicts = [WroteOutputs, EditedOwnValue, ReplacedOtherFiles].map(|effect| decide(RESUME, old(effect)));
         assert_eq!(verdicts, [Verdict::Run, Verdict::Keep, Verdict::Refuse]);
     }
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use mutirao_files::TreePath;
 use mutirao_files::listing::{escape, unescape};
 use mutirao_wire::changed_paths::{ChangedPaths, Fingerprints};
-use mutirao_wire::observation::Observation;
+use mutirao_wire::observation::{Observation, PathUse, Version};
 
 use super::edit_log::{EditJob, EditLog, EditRun};
 use super::history::EditHistory;
@@ -32,6 +32,12 @@ pub(super) struct EditUses {
 pub(super) fn without_outputs(mut report: Observation) -> Observation {
     report.inside.retain(|_, used| !used.is_output() || used.names.is_some());
     report
+}
+
+/// Whether a job would have left the same files, whatever it had found in their place.
+pub(super) fn only_overwrites(report: &Observation) -> bool {
+    let is_edit = |used: &PathUse| used.read || used.appended || used.after.as_ref().is_some_and(Version::is_missing);
+    !report.is_incomplete && !report.inside.values().any(|used| used.is_output() && is_edit(used))
 }
 
 impl EditUses {

@@ -20,7 +20,6 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, open, openat2};
 use rustix::io::{Errno, Result};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
-use super::home_lookups::HomeLookups;
 use super::interruptions::InterruptionTracker;
 use super::usage::proc_field;
 use super::violation_log::ViolationLog;
@@ -41,7 +40,6 @@ pub(super) struct BrokerState {
     /// Set if the command is observed.
     pub(super) recorder: Option<Arc<Mutex<crate::observer::system::recorder::Recorder>>>,
     pub(super) violations: Mutex<ViolationLog>,
-    pub(super) home_lookups: Mutex<HomeLookups>,
     /// The bytes of disk space that the command has reserved with `fallocate` since its usage was last checked.
     pub(super) reserved: Mutex<u64>,
     pub(super) interruptions: Mutex<InterruptionTracker>,

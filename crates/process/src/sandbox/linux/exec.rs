@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FileType, Mode, OFlags, fstat, open};
 
 use super::caller::{SyscallCaller, fd_path, parse_c_path};
-use super::{denials, file_access, home_lookups, paths};
+use super::{denials, file_access, paths};
 use crate::sandbox::SandboxViolation;
 
 /// The maximum number of nested interpreters that the kernel follows. It opens them without a visible system call.
@@ -25,7 +25,6 @@ pub(super) fn watch(caller: &SyscallCaller<'_>, dir_fd: u64, program: PathBuf) {
 /// interpreter, if it has one.
 fn check_executable(caller: &SyscallCaller<'_>, dir_fd: u64, path: &Path) -> Option<PathBuf> {
     let Ok((file, real)) = caller.resolve(dir_fd, path, false) else {
-        home_lookups::record(caller, dir_fd, path);
         denials::record_violation(caller, &file_access::hidden_host_path(caller, dir_fd, path)?, false);
         return None;
     };

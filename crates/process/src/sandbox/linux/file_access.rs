@@ -10,7 +10,7 @@ use rustix::fs::{self, Mode, OFlags};
 use rustix::io::{Errno, Result};
 
 use super::caller::SyscallCaller;
-use super::{denials, dir_changes, home_lookups, locked, namespaces, packaged, paths, system_info};
+use super::{denials, dir_changes, locked, namespaces, packaged, paths, system_info};
 use crate::sandbox::{PROGRAM_DIRS, SandboxViolation};
 
 /// Handles an `open` of the path at `address`. Returns the file to give to the command, or `None` to let the kernel
@@ -82,7 +82,7 @@ pub(super) fn open(caller: &SyscallCaller<'_>, dir_fd: u64, address: u64, flags:
                 deny(&path);
                 return Err(Errno::ACCESS);
             }
-            None => home_lookups::record(caller, dir_fd, &path),
+            None => {}
         },
         Err(_) => {}
     }
@@ -99,10 +99,9 @@ fn substitute(caller: &SyscallCaller<'_>, path: &Path, copy: OwnedFd) -> OwnedFd
     copy
 }
 
-/// Handles a lookup such as `stat`, and records it if the path is missing or hidden by a private directory.
+/// Handles a lookup such as `stat`, and records it if the path is hidden by a private directory.
 pub(super) fn on_lookup(caller: &SyscallCaller<'_>, address: u64) {
     let Ok(path) = caller.read_path(address) else { return };
-    home_lookups::record(caller, libc::AT_FDCWD as u64, &path);
     if let Some(path) = hidden_host_path(caller, libc::AT_FDCWD as u64, &path) {
         denials::record_missed(caller, &path);
     }

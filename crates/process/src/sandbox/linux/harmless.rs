@@ -1,13 +1,23 @@
 //! An allowlist of sandbox denials that are known not to affect a command's result. Any other denial is a violation, so
 //! a denial that is missing from this list only causes the job to be rerun in its own lab.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::{env, fs};
 
+use rustix::process::geteuid;
+
 use super::caller::SyscallCaller;
-use super::home_lookups::ACCOUNT_HOME;
 use super::locked;
 use crate::sandbox::SandboxSpec;
+
+/// The account's home directory according to `/etc/passwd`, which Java uses instead of `HOME`.
+static ACCOUNT_HOME: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
+    let id = geteuid().as_raw().to_string();
+    let table = fs::read_to_string("/etc/passwd").ok()?;
+    let entry = table.lines().find(|line| line.split(':').nth(2) == Some(&id))?;
+    entry.split(':').nth(5).map(PathBuf::from).filter(|home| home.parent().is_some())
+});
 
 /// Paths that programs try to read, including their contents, but do not need.
 #[rustfmt::skip]
@@ -39,7 +49,7 @@ const PROBES: [(&str, &str, &str); 9] = [
     ("/libiomp", "/dev/shm", "/dev/shm"),
 ];
 
-pub(super) fn has_loaded(caller: &SyscallCaller<'_>, library: &str) -> bool {
+fn has_loaded(caller: &SyscallCaller<'_>, library: &str) -> bool {
     fs::read_to_string(caller.proc_path("maps")).is_ok_and(|maps| maps.contains(library))
 }
 
@@ -75,7 +85,7 @@ pub(super) fn is_probing_displays(caller: &SyscallCaller<'_>, port: u16) -> bool
 }
 
 /// Whether this is Java's font cache, or a directory that Java creates for it. Without it, Java asks fontconfig again.
-pub(super) fn is_font_cache(caller: &SyscallCaller<'_>, path: &Path) -> bool {
+fn is_font_cache(caller: &SyscallCaller<'_>, path: &Path) -> bool {
     let Some(cache) = ACCOUNT_HOME.as_ref().map(|home| home.join(".java/fonts")) else { return false };
     (path.starts_with(&cache) || cache.ancestors().take(3).any(|above| above == path))
         && has_loaded(caller, "/libfontmanager.")

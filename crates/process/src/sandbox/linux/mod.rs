@@ -22,7 +22,6 @@ mod exec;
 mod file_access;
 mod filter;
 mod harmless;
-mod home_lookups;
 mod interruptions;
 mod launcher;
 mod moves;
@@ -129,11 +128,7 @@ impl ActiveSandbox {
         }
         detach();
         let state = state.unwrap_or_default();
-        SandboxFindings {
-            denied: self.sandbox.denied_path(),
-            violations: locked(&state.violations).all(),
-            missed_in_home: locked(&state.home_lookups).report(&self.sandbox),
-        }
+        SandboxFindings { denied: self.sandbox.denied_path(), violations: locked(&state.violations).all() }
     }
 
     /// Measures the command's processes and disk use. Returns the reason if it exceeds either limit.

@@ -10,7 +10,7 @@ use mutirao_wire::Json;
 use mutirao_wire::batch::digest;
 use mutirao_wire::changed_paths::{ChangedPaths, Fingerprints};
 use mutirao_wire::command::may_have_setup;
-use mutirao_wire::observation::{OBSERVED_FIELD, Observation, escape_path, unescape_path};
+use mutirao_wire::observation::{EXCERPT_FIELD, OBSERVED_FIELD, Observation, escape_path, unescape_path};
 use serde_json::Value;
 
 use super::BatchEditor;
@@ -40,7 +40,8 @@ pub(super) fn split_report(result: Json) -> (Json, Option<Observation>) {
         return (result, None);
     }
     let mut fields = result.value();
-    let Some(mut report) = fields.as_object_mut().and_then(|it| it.remove(OBSERVED_FIELD)) else {
+    let excerpt = fields.as_object_mut().and_then(|it| it.remove(EXCERPT_FIELD));
+    let Some(mut report) = excerpt.or(fields.as_object_mut().and_then(|it| it.remove(OBSERVED_FIELD))) else {
         return (result, None);
     };
     // Expanding the many paths that were only missed would take longer than all the rest.
@@ -98,7 +99,11 @@ impl BatchEditor<'_> {
         let job = self.table.get(number)?;
         let JobState::Ended(end) = &job.state else { return None };
         let earlier = self.records.all.get(job.batch()?)?.review.replaced.get(&job.version()?)?;
-        let report: Observation = serde_json::from_str(end.result.as_ref()?.member(OBSERVED_FIELD)?.as_str()).ok()?;
+        let result = end.result.as_ref()?;
+        let excerpt = result.member(EXCERPT_FIELD);
+        let is_excerpt = excerpt.is_some();
+        let member = excerpt.or_else(|| result.member(OBSERVED_FIELD))?;
+        let report: Observation = serde_json::from_str(member.as_str()).ok()?;
         let reads_results = report.inside.keys().any(|path| path.split('/').next() == Some(AFTER_DIRECTORY));
         if report.is_incomplete || reads_results || may_have_setup(&job.params()) {
             return None;
@@ -107,6 +112,10 @@ impl BatchEditor<'_> {
         let cache = &mut self.records.changes_cache;
         cache.take_if(|(cached, _)| *cached != key);
         let (_, ChangedOutputs(all)) = cache.get_or_insert_with(|| (key, ChangedOutputs::between(earlier, &current)));
+        // An excerpt does not tell what the job has read outside its directory.
+        if is_excerpt && all.iter().any(|[_, outside]| *outside != ChangedPaths::default()) {
+            return None;
+        }
         let parts = all.iter().flat_map(|changes| changes.iter().zip([&report.inside, &report.outside]));
         let mut changed =
             parts.filter_map(|(changes, uses)| uses.iter().find_map(|(path, used)| changes.affecting(path, used)));

@@ -35,7 +35,8 @@ fn every_attempt_that_may_have_started_is_told_of() {
         assert_eq!(told_after(shared(), lose(loss)), Some(lost), "{loss:?}");
     }
     let died = || lose(AttemptLoss::WorkerDiedShared);
-    assert_eq!(told_after(command(r#"{"line":"a"}"#), died()), None);
+    assert_eq!(told_after(command(r#"{"line":"a"}"#), died()), Some(lost));
+    assert_eq!(told_after(command(r#"{"line":"a","setup":{"command":["b"]}}"#), died()), None);
     assert_eq!(told_after(Submit { attempts: Some(1), ..shared() }, died()), Some(lost));
     assert!(told_after(Submit { attempts: Some(3), ..shared() }, died()).unwrap().may_repeat);
 }
