@@ -65,6 +65,21 @@ fn on_a_terminal_one_answer_makes_the_jobs_that_have_lacked_a_file_run_again() {
 }
 
 #[test]
+fn agreeing_to_an_output_saves_it_without_running_a_finished_job_again() {
+    let project = MergeProject::new();
+    let job = "echo ran >> $PWD/../runs; mkdir ../$OUT; echo kept > ../$OUT/";
+    for (dir, line) in [
+        ("one", format!("submit --wait --input a -- sh -c '{job}1'")),
+        ("merged", format!("each --batch merged --input . --output . '{job}{{}}' ::: 1 2")),
+    ] {
+        let output = project.sh(0, &format!("OUT={dir}; echo y | script -qec \"$0 {line}\" /dev/null"));
+        assert_eq!(output.matches("Save it here?").count(), 1, "{output}");
+    }
+    assert_eq!(project.sh(0, "cat ../one/* ../merged/* ../runs"), "kept kept kept ran ran ran");
+    project.sh(0, "$0 submit --wait --after merged -- true && $0 batch undo merged && test ! -e ../merged/1");
+}
+
+#[test]
 fn a_worker_without_the_directory_runs_what_does_not_need_it() {
     let fixture = CliFixture::new(&[]);
     let _worker = fixture.worker("2");

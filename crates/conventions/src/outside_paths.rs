@@ -63,6 +63,13 @@ const TOOL_ENTRIES: &str = "hsperfdata_* torchinductor_* ompi.* openmpi-* pmix* 
 /// How the names begin that `mktemp` and its like choose.
 const RANDOM_NAMES: &str = "tmp* .tmp* Rtmp* pymp-* jl_* magick-* matplotlib-* joblib_* sh-thd* .stubs-*";
 
+/// The names of directories in which a worker may have its own version of a program.
+const PROGRAM_DIRECTORIES: &str = "bin sbin lib lib64 libexec include site-packages node_modules";
+
+/// The system's directories in which people also keep files of their own, the innermost first.
+const MIXED_SYSTEM_DIRECTORIES: [&str; 7] =
+    ["/usr/local/share", "/usr/local/etc", "/usr/local", "/usr/share", "/usr/src", "/usr", "/etc"];
+
 /// What a path is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PathKind {
@@ -115,6 +122,17 @@ fn name_of(path: &Path) -> &str {
 /// as a directory.
 pub fn temporary_entry(path: &Path) -> Option<&Path> {
     path.ancestors().find(|entry| entry.parent().is_some_and(is_temporary_directory))
+}
+
+/// The entry of `/etc`, `/usr/local/share` and the like that is this path, or contains it.
+pub fn system_entry(path: &Path) -> Option<&Path> {
+    let is_mixed = |dir: &Path| MIXED_SYSTEM_DIRECTORIES.iter().any(|known| dir == Path::new(known));
+    path.ancestors().find(|entry| entry.parent().is_some_and(is_mixed))
+}
+
+/// Whether a path leads through a directory of programs or libraries.
+pub fn is_among_programs(path: &Path) -> bool {
+    path.iter().any(|part| is_listed(PROGRAM_DIRECTORIES, &part.to_string_lossy()))
 }
 
 pub fn is_temporary_directory(dir: &Path) -> bool {

@@ -1,16 +1,24 @@
 //! Reads the versions that an [`Observation`] holds, so that the worker
 //! that records them and the client that compares them agree.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsString;
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
+use mutirao_primitives::fingerprint::digest;
 use mutirao_primitives::observation::{Observation, Version, escape_path, is_module, unescape_path};
 
-use crate::FileStamp;
 use crate::fingerprints::directory_id;
+use crate::{FileStamp, locked};
+
+/// How many bytes of the outside files of one job are compared by their content.
+pub const MAX_CHECKSUM_BYTES: u64 = 64 << 20;
+
+/// How many checksums are remembered, because all jobs of a batch tend to read the same files.
+const MAX_CHECKSUMS: usize = 10_000;
 
 /// What is at `path`, without following a link at its end.
 pub fn version_at(path: &Path) -> Version {
@@ -34,6 +42,28 @@ fn version_from(path: &Path, found: io::Result<Metadata>) -> Version {
         }
         Ok(_) => Version::Special,
     }
+}
+
+/// The checksum of the file at `path`, if that has this `version` and at most [`MAX_CHECKSUM_BYTES`].
+pub fn content_checksum(path: &Path, version: &Version) -> Option<u64> {
+    static KNOWN: Mutex<BTreeMap<PathBuf, (Version, u64)>> = Mutex::new(BTreeMap::new());
+    if !matches!(version, Version::Stamp(..=MAX_CHECKSUM_BYTES, ..)) || version_at(path) != *version {
+        return None;
+    }
+    if let Some((_, checksum)) = locked(&KNOWN).get(path).filter(|(known, _)| known == version) {
+        return Some(*checksum);
+    }
+    // Numbers of 48 bits survive every JSON parser.
+    let checksum = digest([fs::read(path).ok()?]) >> 16;
+    if version_at(path) != *version {
+        return None;
+    }
+    let mut known = locked(&KNOWN);
+    if known.len() >= MAX_CHECKSUMS {
+        known.clear();
+    }
+    known.insert(path.to_owned(), (version.clone(), checksum));
+    Some(checksum)
 }
 
 /// The names in a directory. With `only_modules`, these are the [modules](is_module) among them.

@@ -155,6 +155,9 @@ pub struct PathUse {
     /// Python has listed this directory for an import. This is the digest of only its [modules](is_module).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub modules: Option<u64>,
+    /// The checksum of the content of an outside data file that the job has only read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checksum: Option<u64>,
 }
 
 impl PathUse {

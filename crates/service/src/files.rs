@@ -78,8 +78,8 @@ pub struct Workspace {
     /// The job's datasets, which are in [`JobFiles::dir`] only while the command runs.
     pub datasets: OnceLock<Vec<Arc<dyn LocalDataset>>>,
     pub project: OnceLock<JobProject>,
-    /// The directory with each user's caches for private homes. `None` for a guest.
-    pub caches: Option<PathBuf>,
+    /// The user's caches for a private home. `None` for a guest.
+    pub caches: Option<super::setup::CacheAccess>,
     /// The names that the worker uses in `root`.
     pub own_entries: Vec<&'static str>,
     /// Why the command gets no view, once that is known.

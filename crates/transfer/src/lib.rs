@@ -206,6 +206,7 @@ impl SharedFiles {
         if self.store.free_bytes() == 0 {
             (self.store.reclaim)(1);
         }
+        self.setups.trim_home_caches();
         self.setups.leave_headroom();
         self.max_spare_bytes().map(|bytes| self.spares.trim(bytes))
     }
@@ -219,8 +220,6 @@ pub struct TransferState {
     scratch: PathBuf,
     /// The directory of the setups, if it is temporary too but could not be in `scratch`.
     outside_scratch: Option<PathBuf>,
-    /// Has each user's caches for the private homes of jobs.
-    home_caches: PathBuf,
     /// A random id that distinguishes this process from earlier ones.
     process_nonce: String,
     active_requests: usize,
@@ -345,7 +344,6 @@ impl TransferState {
         TransferState {
             shared,
             dir: settings.dir,
-            home_caches: plain.join(".home-caches"),
             scratch,
             outside_scratch,
             process_nonce: nonce(),

@@ -71,9 +71,7 @@ impl ResultPrinter<'_> {
     /// Saves and prints a job, with `tag` before each line. Fails only if standard output cannot be written.
     pub(crate) fn show(&mut self, job: &FinishedJob<'_>, tag: &[u8]) -> io::Result<()> {
         let ResultPrinter { request, bar, collector, links, check, is_muted, .. } = self;
-        if !job.status.is_ok() && check.is_withheld(job.id) {
-            collector.transaction.withhold(job.id);
-        }
+        collector.transaction.follow(check, job.id, job.status.is_ok());
         let mut open = || links.outputs_of(&request.to.open_at(job.master), job.id, job.result);
         bar.inc(1);
         let is_repeated = collector.failures.repeats(job);

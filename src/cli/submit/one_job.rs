@@ -26,7 +26,7 @@ use mutirao_wire::batch::digest;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::{CommandSpec, CommandSummary};
 use mutirao_wire::shell::shell_word;
-use mutirao_wire::{Address, BatchName, Body, JobAnswer, JobId, JobOutput, JobView, Json, Submit, Watch};
+use mutirao_wire::{Address, BatchName, Body, JobAnswer, JobId, JobOutput, JobStatus, JobView, Json, Submit, Watch};
 
 use super::job_args::note_time_limit;
 use super::outputs::{OutputSaver, apply_check};
@@ -130,8 +130,8 @@ pub(super) fn submit(
         batch.iter().try_for_each(|batch| ResultCheck::withdraw(&master, batch, slice::from_ref(&view.job_id)))?;
         return Ok(None);
     }
-    if let Some(view) = ended.as_ref().filter(|view| check.is_withheld(&view.job_id)) {
-        transaction.withhold(&view.job_id);
+    if let Some(view) = &ended {
+        transaction.follow(check, &view.job_id, view.status == JobStatus::Ok);
     }
     let saving = OutputSaver { transaction, job };
     let hint = batch.as_ref().zip(outcome.as_ref().ok()).and_then(|(batch, reply)| hint(args, &saving, batch, reply));

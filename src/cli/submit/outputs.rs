@@ -64,13 +64,14 @@ impl OutputSaver<'_> {
         CheckpointWarnings::default().report(&job.job_id, job.result.as_ref(), super::progress::show);
         let outputs = JobOutputs::new(master, &job.job_id, job.result.as_ref(), Arc::default());
         let result = &outputs.result;
-        if let (Some(warning), false) = (parent_warning(&job.job_id, result), self.transaction.merges()) {
+        let has_agreed = self.transaction.has_agreed(&job.job_id);
+        if let (Some(warning), false) = (parent_warning(&job.job_id, result), self.transaction.merges() || has_agreed) {
             eprintln!("warning: {warning}");
         }
         let is_long = result.as_str() == RESULT_IN_FILE;
         let is_cut = !streamed && command_result::truncation_note(result).is_some();
         let is_stored = || is_long || (is_cut && outputs.tree().is_ok_and(|tree| !tree.is_empty()));
-        if !self.is_wanted() && (json || !is_stored()) {
+        if !self.is_wanted() && !has_agreed && (json || !is_stored()) {
             let mut shown = render(outcome, streamed);
             if result.member(LEFT_BEHIND_FIELD).is_some() {
                 shown.err.extend(left_behind_message(&outputs).map(|text| format!("warning: {}\n", one_line(&text))));

@@ -17,6 +17,10 @@ struct Lab {
 
 impl Lab {
     fn start(may_have_views: bool, home: &str) -> Lab {
+        Lab::with_options(may_have_views, home, &[])
+    }
+
+    fn with_options(may_have_views: bool, home: &str, options: &[&str]) -> Lab {
         let top = tempfile::tempdir().unwrap();
         for name in ["ana/study/raw/own", "ana/raw/a", "ana/results/old", "ana/.Rprofile", "data/x", "worker/own"] {
             let path = top.path().join(name);
@@ -24,7 +28,7 @@ impl Lab {
             fs::write(path, format!("{name}\n")).unwrap();
         }
         let master = TestMaster::start(&[]);
-        let mut worker = worker_command(&master.address(), "w", &["--allow-exec", "--slots", "1"]);
+        let mut worker = worker_command(&master.address(), "w", &[&["--allow-exec", "--slots", "1"], options].concat());
         worker.env("MUTIRAO_NO_OWN_PATH", if may_have_views { "0" } else { "1" }).env("HOME", top.path().join(home));
         let worker = TestProcess::spawn(worker.env("XDG_STATE_HOME", top.path().join("worker-state")));
         wait_until("the worker's software", || master.worker("w").is_some_and(|it| it["HAS"]["SHELL"].is_object()));
@@ -65,6 +69,56 @@ fn a_private_home_has_the_project_the_settings_and_the_caches_of_earlier_jobs() 
         assert_eq!(fs::read_dir(lab.path("worker")).unwrap().count(), 1);
         assert!(!lab.path("ana/.cache").exists() && !lab.path("ana/result").exists());
     }
+}
+
+#[test]
+#[ignore = "needs the sandbox: .ci/run ignored"]
+fn a_sandboxed_job_finds_the_caches_of_earlier_jobs_and_the_home_of_its_setup() {
+    let lab = Lab::with_options(false, "worker", &["--confine"]);
+    lab.submit(0, "", "echo kept > ~/.cache/a");
+    let setup = "mkdir ~/R; cat ~/.cache/a ../raw/a > ~/R/lib";
+    let mut each =
+        lab.command("each --project --input ../raw --setup", &[setup, "cat ~/R/lib ~/.cache/a #", ":::", "1"]);
+    assert_eq!(exits(0, &mut each).0, "kept\nana/raw/a\nkept\n");
+}
+
+#[test]
+fn a_setup_has_the_home_and_paths_of_its_jobs_which_fail_if_it_has_lacked_a_file() {
+    for may_have_views in [true, false] {
+        let lab = Lab::start(may_have_views, "worker");
+        let run = |code, options: &str, setup: &str, line: &str| {
+            let options = format!("each --project --attempts 1 {options}--setup");
+            exits(code, &mut lab.command(&options, &[setup, line, ":::", "1", "2"]))
+        };
+        for setup in ["cat ../raw/a > all; true", "cat ~/raw/a > all; true", "cat TOP/ana/study/none ~/raw/a"] {
+            let (_, errors) = run(1, "", setup, "cat all #");
+            assert!(errors.contains("needs your") && errors.contains("ana/raw"), "{setup}: {errors}");
+        }
+        let setup = "cat ../raw/a ~/raw/a ~/.Rprofile ~/study/raw/own > all; mkdir -p ~/R; echo lib > ~/R/lib";
+        for _ in ["in a new directory", "in the same one"] {
+            let (printed, _) = run(0, "--input ../raw ", setup, "cat all ~/R/lib #");
+            assert_eq!(printed, "ana/raw/a\nana/raw/a\nana/.Rprofile\nana/study/raw/own\nlib\n".repeat(2));
+        }
+        assert!(run(1, "--input ../raw ", setup, "echo > ~/R/result").1.contains("stay on its worker"));
+        assert_eq!(fs::read_dir(lab.path("worker")).unwrap().count(), 1);
+    }
+}
+
+#[test]
+fn a_setup_lacks_what_lies_beside_the_project_even_on_the_users_disk() {
+    let lab = Lab::start(true, "ana");
+    let line = ["cat ../raw/a > all; true", "cat all ~/raw/a ~/none; true #", ":::", "1"];
+    assert!(exits(1, &mut lab.command("each --project --setup", &line)).1.contains("--input ../raw"));
+}
+
+#[test]
+fn a_file_in_the_workers_home_serves_only_if_it_has_the_users_content() {
+    let lab = Lab::start(false, "worker");
+    fs::write(lab.path("ana/own"), "worker/own\n").unwrap();
+    let run = |code| exits(code, &mut lab.command("submit --wait --input raw -- sh -c", &["cat ~/own"]));
+    assert_eq!(run(0).0, "worker/own\n");
+    fs::write(lab.path("ana/own"), "worker/new\n").unwrap();
+    assert!(run(1).1.contains("ana/own"));
 }
 
 #[test]

@@ -35,7 +35,7 @@ impl BatchRun {
             || options.files.as_ref().is_some_and(|set| !is_optional(set.as_str()));
         let is_private = spec.dir.is_none() && has_files;
         let is_command = is_shell(&submit.service, &submit.method);
-        // A setup is not observed, and a copy of an input has another path than the file that is compared.
+        // A report lacks the inputs that a setup has read, and a copy of an input has another path than the file that is compared.
         let setup_inputs = spec.setup.iter().flat_map(|it| it.inputs.clone().unwrap_or_else(|| vec![String::new()]));
         let has_copies = !super::naming::nested_inputs(&self.plan.settings.flattened).is_empty();
         let setup_datasets = spec.setup.iter().flat_map(|_| spec.datasets.iter().chain(spec.datasets_in_place.keys()));

@@ -83,15 +83,8 @@ pub fn write(
 pub(crate) fn save_named(outputs: &JobOutputs, paths: &[PathBuf], saved: &SavedOutputs) -> io::Result<()> {
     let save = |path: &PathBuf| {
         let tree = outputs.tree()?;
-        let name = named_output(outputs, tree, path, paths.len() == 1);
-        match name.as_ref().and_then(|name| Some((name, tree.get(name)?))) {
-            Some((name, _)) if outputs.save_over_link(name, path, saved)? => Ok(()),
-            Some((name, TreeNode::File(file))) => {
-                outputs.prepare_parents(name, path, saved)?;
-                saved.clear_path(path, fs::Metadata::is_file)?;
-                outputs.save(vec![(path.clone(), *file)], saved)
-            }
-            Some((name, _)) => save_directory(outputs, name, path, saved),
+        match named_output(outputs, tree, path, paths.len() == 1).filter(|name| tree.get(name).is_some()) {
+            Some(name) => save_entry(outputs, &name, path, saved),
             // The path is not among the outputs because it is an input that the job left unchanged, as the worker has
             // checked. A result without a summary does not vouch for that.
             None if OutputsSummary::from_result(&outputs.result).is_some()
@@ -104,6 +97,19 @@ pub(crate) fn save_named(outputs: &JobOutputs, paths: &[PathBuf], saved: &SavedO
         }
     };
     paths.iter().map(save).fold(Ok(()), Result::and)
+}
+
+/// Saves the output `name` at `path`.
+pub(crate) fn save_entry(outputs: &JobOutputs, name: &TreePath, path: &Path, saved: &SavedOutputs) -> io::Result<()> {
+    match outputs.tree()?.get(name) {
+        _ if outputs.save_over_link(name, path, saved)? => Ok(()),
+        Some(TreeNode::File(file)) => {
+            outputs.prepare_parents(name, path, saved)?;
+            saved.clear_path(path, fs::Metadata::is_file)?;
+            outputs.save(vec![(path.to_owned(), *file)], saved)
+        }
+        _ => save_directory(outputs, name, path, saved),
+    }
 }
 
 /// The directory in which `--output-dir` saves a job. The job id comes from the network, so it is sanitised to prevent

@@ -14,7 +14,7 @@ use mutirao_wire::observation::OBSERVED_FIELD;
 use mutirao_wire::setup::is_from_neighbour;
 use mutirao_wire::{BatchName, JobId, JobRecord, JobStatus, JobView, RecordsQuery, ServiceName};
 
-use super::{Answers, FileOption, JobOrigin, Need, NeedKind, Remedy, UserDisk};
+use super::{Answers, FileOption, JobOrigin, KeptOutput, Need, NeedKind, Remedy, UserDisk};
 use crate::Client;
 use crate::ask::AskError;
 use crate::batches::BatchSummary;
@@ -62,7 +62,7 @@ pub struct CheckSettings {
     pub options: Vec<Remedy>,
     /// Asks the user a question. `None` if nobody can answer.
     pub ask: Option<fn(&str) -> Answer>,
-    /// Whether the command can run a job again.
+    /// Whether the command can run a job again, and saves [what the user agrees to](ResultCheck::take_agreed).
     pub can_repeat: bool,
     /// Whether it may keep jobs that were submitted without its `options`.
     pub keeps_jobs: bool,
@@ -91,6 +91,10 @@ pub(super) struct CheckState {
     pub(super) stopped: HashMap<JobId, Verdict>,
     repeated: HashSet<JobId>,
     withheld: HashSet<JobId>,
+    /// What the job that was judged last has written elsewhere, and has among its outputs.
+    kept: Vec<KeptOutput>,
+    /// Those of each job that the user has agreed to save.
+    agreed: HashMap<JobId, Vec<KeptOutput>>,
     needs_lab: bool,
     has_refused: bool,
     /// The paths whose `--discard` would deliver a finished job.
@@ -162,6 +166,11 @@ impl ResultCheck {
         self.state().withheld.contains(job)
     }
 
+    /// The further outputs of an accepted job that the caller must save, because the user has agreed to them.
+    pub fn take_agreed(&self, job: &JobId) -> Vec<KeptOutput> {
+        self.state().agreed.remove(job).unwrap_or_default()
+    }
+
     /// Whether the caller should run this job again, instead of delivering its failure.
     pub fn is_repeated(&self, job: &JobId) -> bool {
         self.state().repeated.contains(job)
@@ -220,28 +229,41 @@ impl CheckState {
     }
 
     fn verdict(&mut self, master: &Connection, job: &JobView) -> Verdict {
-        let needs = match self.needs_of(master, job, job.status == JobStatus::Nok) {
+        let mut needs = match self.needs_of(master, job, job.status == JobStatus::Nok) {
             Ok(needs) => needs,
             Err(_) if job.status != JobStatus::Ok => Vec::new(),
             Err(error) => return Verdict::Refused(format!("cannot check which files the job has used: {error}")),
         };
         let origin = self.origin_of(&job.job_id);
         let is_guest = origin.may_leave_lab && job.result.as_ref().and_then(is_from_neighbour) == Some(true);
+        let mut agreed = mem::take(&mut self.kept);
+        agreed.retain(|kept| {
+            let is_kept = |need: &Need| need.kind == NeedKind::Output && need.path == kept.path;
+            let at = needs.iter().position(is_kept).filter(|at| {
+                self.settings.can_repeat && !is_guest && self.answer_for(&needs[*at], &origin, true) == Answer::Yes
+            });
+            at.map(|at| needs.remove(at)).is_some()
+        });
         let verdict = self.settle(job, needs, is_guest);
         if verdict != Verdict::Accepted || job.status != JobStatus::Ok {
             return verdict;
         }
-        let refusal = origin.after.iter().find_map(|name| self.refusal_of(master, name));
-        refusal.map_or(Verdict::Accepted, |why| Verdict::Refused(format!("it depends on a refused result: {why}")))
+        if let Some(why) = origin.after.iter().find_map(|name| self.refusal_of(master, name)) {
+            return Verdict::Refused(format!("it depends on a refused result: {why}"));
+        }
+        if !agreed.is_empty() {
+            self.agreed.insert(job.job_id.clone(), agreed);
+        }
+        Verdict::Accepted
     }
 
     pub(super) fn needs_of(&mut self, master: &Connection, job: &JobView, has_failed: bool) -> io::Result<Vec<Need>> {
+        self.kept.clear();
         let Some(result) = job.result.as_ref().filter(|result| result.as_str().contains(OBSERVED_FIELD)) else {
             return Ok(Vec::new());
         };
-        let Some(observation) = self.links.outputs_of(master, &job.job_id, Some(result)).observation()? else {
-            return Ok(Vec::new());
-        };
+        let outputs = self.links.outputs_of(master, &job.job_id, Some(result));
+        let Some(observation) = outputs.observation()? else { return Ok(Vec::new()) };
         let origin = self.origin_of(&job.job_id);
         let is_own = !self.origins.contains_key(&job.job_id);
         let mut disk = (self.disks.entry(Arc::clone(&origin)))
@@ -254,7 +276,20 @@ impl CheckState {
         }
         let earlier = [job.job_id.as_str(), origin.batch.as_ref().map_or("", |batch| batch.as_str())];
         disk.discards.extend(Answers::of(&disk.root).discards(if is_own { &[] } else { &earlier }));
-        Ok(disk.judge(&observation, has_failed))
+        let mut needs = disk.judge(&observation, has_failed);
+        if job.status == JobStatus::Ok
+            && needs.iter().any(|need| need.kind == NeedKind::Output)
+            && let Ok(tree) = outputs.tree()
+        {
+            needs.retain(|need| {
+                let kept = KeptOutput::find(&need.path, tree, &observation, &disk);
+                let (Some(kept), NeedKind::Output) = (kept, need.kind) else { return true };
+                let is_saved = kept.is_saved(tree);
+                self.kept.extend((!is_saved).then_some(kept));
+                !is_saved
+            });
+        }
+        Ok(needs)
     }
 
     /// Decides about a job with these needs, and asks the user about those that are new.
@@ -349,8 +384,12 @@ impl CheckState {
             let discard = format!("{} if it does not matter", discard.text(&origin.dir));
             let verb = if is_own { "add" } else { "submit it again with" };
             let project = if origin.is_private { "" } else { "--project " };
+            let is_in_project = origin.project.as_ref().is_some_and(|root| need.path.starts_with(root));
             let advice = match self.remedy_for(need) {
                 _ if need.kind == NeedKind::Credential => String::new(),
+                _ if is_in_project && !need.is_relative => {
+                    format!(" at that absolute path: use a relative one or $JOB_PROJECT, or add {discard}")
+                }
                 None => format!(": name what it needs with --input or --output, or add {discard}"),
                 Some(_) if self.has_option_for(need) && !self.settings.keeps_jobs => format!(
                     ": that worker cannot put it at its own place, so move it into the project, or add {discard}"

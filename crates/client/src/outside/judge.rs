@@ -7,26 +7,28 @@ use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 use std::{env, fs};
 
-use mutirao_conventions::outside_paths::{PathKind, is_random_name, is_temporary_directory, kind_of, temporary_entry};
+use mutirao_conventions::outside_paths::{
+    PathKind, is_among_programs, is_random_name, is_temporary_directory, kind_of, system_entry, temporary_entry,
+};
 use mutirao_conventions::variables::is_listed;
 use mutirao_files::TreePath;
 use mutirao_files::project::{is_cache, is_environment};
 use mutirao_files::scan::{IGNORE_FILE, PathPatterns, has_credential_name};
 use mutirao_os::fingerprints::directory_id;
-use mutirao_os::observed::{current_version, names_in};
+use mutirao_os::observed::{content_checksum, current_version, names_in};
 use mutirao_wire::observation::{
     Observation, PathUse, Surroundings, Version, escape_path, names_digest, unescape_path,
 };
 
-use super::{Need, NeedKind};
+use super::{Need, NeedKind, is_systems};
 use crate::user_files::canonical;
 
 /// The directories in a home that hold unrelated things, and so are never needed as a whole.
 const MIXED_DIRECTORIES: &str =
     ".config .local .local/share .local/lib .local/bin .cache bin Desktop Documents Downloads";
 
-/// The names of directories in which a worker may have its own version of a program.
-const SOFTWARE_DIRECTORIES: &str = "opt bin sbin lib lib64 libexec share include site-packages node_modules .*";
+/// The names of directories that hold the files of installed programs, or else data.
+const INSTALLATION_DIRECTORIES: &str = "opt share .*";
 
 /// A path that is more `..` than this from the job's directory is taken for an absolute one.
 const MAX_LEVELS_UP: usize = 3;
@@ -57,10 +59,23 @@ impl UserDisk {
         let missed = observation.inside.iter().filter(|(_, used)| used.is_missed() && !used.is_output());
         let inside =
             missed.filter_map(|(name, _)| Some(Need { is_relative: true, ..trial.inside(&unescape_path(name))? }));
-        let outside = observation.outside.iter().filter_map(|(path, used)| trial.outside(&unescape_path(path), used));
+        let outside = observation.outside.iter().filter_map(|(path, used)| {
+            let path = unescape_path(path);
+            let need = trial.outside(&path, used)?;
+            (!is_systems(&path, &self.root)).then_some(need)
+        });
         let mut needs = Vec::from_iter(BTreeSet::from_iter(inside.chain(outside)));
         needs.dedup_by(|inner, outer| inner.kind == outer.kind && inner.path.starts_with(&outer.path));
         needs
+    }
+
+    /// The user's paths that the job of this report has changed or tried to change, outside its directory.
+    pub(super) fn writes<'a>(&'a self, observation: &'a Observation) -> impl Iterator<Item = (PathBuf, &'a PathUse)> {
+        let trial = Trial { disk: self, observation, has_failed: false };
+        let written = observation.outside.iter().filter(|(_, used)| used.is_output() || used.destination);
+        written.filter_map(move |(path, used)| {
+            Some((trial.counterparts(&unescape_path(path)).into_iter().next()?.own, used))
+        })
     }
 
     fn kind_of(&self, path: &Path) -> PathKind {
@@ -80,6 +95,7 @@ impl UserDisk {
         self.root.starts_with(dir)
             || self.home.as_ref().is_some_and(|home| home.starts_with(dir))
             || is_temporary_directory(dir)
+            || system_entry(&dir.join("any")) != system_entry(dir)
             || in_home.is_some_and(|name| is_listed(MIXED_DIRECTORIES, name))
     }
 
@@ -93,8 +109,14 @@ impl UserDisk {
         self.own_part(path).iter().any(|part| part.as_encoded_bytes().starts_with(b"."))
     }
 
+    /// Whether a path belongs to a program, of which a worker may have its own version.
     fn is_software(&self, path: &Path) -> bool {
-        self.own_part(path).iter().any(|part| is_listed(SOFTWARE_DIRECTORIES, &part.to_string_lossy()))
+        let is_general =
+            |dir: &Path| self.is_broad(dir) || ["/usr", "/usr/local", "/opt"].map(Path::new).contains(&dir);
+        let own = self.own_part(path);
+        is_among_programs(own)
+            || own.iter().any(|part| is_listed(INSTALLATION_DIRECTORIES, &part.to_string_lossy()))
+                && (is_general(path) || path.ancestors().any(|dir| !is_general(dir) && dir.join("bin").is_dir()))
     }
 
     /// What to offer for a path. A repository of Hugging Face is one piece, because its files link to each other.
@@ -110,7 +132,7 @@ impl UserDisk {
     fn input(&self, path: &Path, may_widen: bool) -> Need {
         let real = canonical(path);
         let is_dir = real.is_dir();
-        // No file is opened on the word of a worker, so only names count.
+        // No file is searched on the word of a worker, so only names count.
         let is_secret = self.kind_of(&real) == PathKind::Credential || has_credential_name(self.own_part(&real));
         if is_secret || is_dir && self.is_broad(&real) {
             return Need::new(NeedKind::Withheld, path);
@@ -188,7 +210,7 @@ impl Trial<'_> {
         {
             return Some(need);
         }
-        all.retain(|path| self.differs(path, used) && !self.is_shared(path, used));
+        all.retain(|path| self.may_differ(path, used) && !self.is_shared(path, used) && !is_copy(&path.own, used));
         all.iter().find_map(|path| Some(Need { is_relative: path.is_relative, ..self.missed(&path.own, used)? }))
     }
 
@@ -211,7 +233,9 @@ impl Trial<'_> {
         let homes = home.as_deref().zip(self.disk.home.as_deref()).filter(|(theirs, own)| !own.starts_with(theirs));
         all.extend(homes.and_then(moved).map(|path| (path, false)));
         // Where the project is not at its own path, only `..` reaches what is beside it.
-        let is_beside = self.disk.root.parent().is_some_and(|dir| seen.starts_with(dir)) && !self.disk.is_hidden(seen);
+        let is_beside = self.disk.root.parent().is_some_and(|dir| seen.starts_with(dir))
+            && !seen.starts_with(&self.disk.root)
+            && !self.disk.is_hidden(seen);
         all.push((seen.to_owned(), is_beside && root.is_some_and(|root| root != self.disk.root)));
         all.extend(above.map(|(_, path)| (path, true)));
         all.dedup();
@@ -234,12 +258,13 @@ impl Trial<'_> {
             })
     }
 
-    /// Whether the job would have found something else in the user's terminal.
-    fn differs(&self, Counterpart { own, .. }: &Counterpart<'_>, used: &PathUse) -> bool {
+    /// Whether the job may have found something else than in the user's terminal. No content is compared.
+    fn may_differ(&self, Counterpart { own, .. }: &Counterpart<'_>, used: &PathUse) -> bool {
         let lists_more = |digest: Option<u64>, only_modules| {
             digest.is_some_and(|digest| {
                 let names = names_in(own, only_modules).unwrap_or_default();
-                let is_comparable = digest == 0 || !self.disk.is_software(own) && !is_temporary_directory(own);
+                let is_comparable = digest == 0
+                    || !self.disk.is_software(own) && !self.disk.is_hidden(own) && !is_temporary_directory(own);
                 is_comparable && ![0, digest].contains(&names_digest(names.iter().map(|it| it.as_encoded_bytes())))
             })
         };
@@ -254,9 +279,9 @@ impl Trial<'_> {
                 Ok(found) if found.is_dir() => !self.disk.is_hidden(own) || !is_empty(own),
                 found => found.is_ok_and(|found| found.is_file()),
             },
-            Version::Stamp(size, ..) if used.read && !self.disk.is_software(own) => {
-                fs::metadata(own).is_ok_and(|found| found.is_file() && found.len() != *size)
-            }
+            // Without a checksum, it is the user's own settings file, as it was when the job was submitted.
+            Version::Stamp(..) if used.checksum.is_none() && self.disk.kind_of(own) == PathKind::Settings => false,
+            Version::Stamp(..) => used.read && own.is_file() && !self.disk.is_software(own),
             _ => false,
         }
     }
@@ -311,6 +336,18 @@ impl Trial<'_> {
             _ => temporary_entry(own).is_some_and(|entry| !entry.is_dir() || is_tools_own(entry, &self.disk.root)),
         }
     }
+}
+
+/// Whether the file that a job has read is known to equal the user's: by its checksum, or else by its size and time.
+fn is_copy(own: &Path, used: &PathUse) -> bool {
+    const SECOND: i64 = 1_000_000_000;
+    let Version::Stamp(size, time, _) = used.before else { return false };
+    let real = canonical(own);
+    let version = current_version(&real);
+    let Version::Stamp(own_size, own_time, _) = version else { return false };
+    // Many programs that copy a file's time drop its fraction.
+    let is_same_time = time == own_time || time.min(own_time) == time.max(own_time) / SECOND * SECOND;
+    size == own_size && used.checksum.map_or(is_same_time, |sum| content_checksum(&real, &version) == Some(sum))
 }
 
 /// Whether an entry of a temporary directory is pytest's, and has nothing to do with the project at `root`.

@@ -1,7 +1,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use mutirao_os::observed::identify_directories;
+use mutirao_os::observed::{content_checksum, identify_directories, version_at};
 use mutirao_wire::observation::Observation;
 use serde_json::{Value, json};
 
@@ -70,6 +70,31 @@ fn a_miss_matters_if_the_user_has_the_path_and_its_kind_does() {
 }
 
 #[test]
+fn a_file_of_the_worker_must_have_the_users_content_or_else_its_time() {
+    let user = User::with("raw/a.csv .config/fit/rc share/a.csv .tool/bin/tool .tool/version");
+    for (name, need) in [
+        ("raw/a.csv", "Input raw"),
+        (".config/fit/rc", "Input .config/fit"),
+        ("share/a.csv", "Input share"),
+        (".tool/version", ""),
+    ] {
+        let path = user.home.join(name);
+        let version = version_at(&path);
+        let checksum = content_checksum(&path, &version).unwrap();
+        let other_time = json!({"stamp": [2, 5, 5]});
+        for (before, checksum, expected) in [
+            (&other_time, Some(checksum), ""),
+            (&json!(version), Some(checksum ^ 1), need),
+            (&json!(version), None, ""),
+            (&other_time, None, need),
+        ] {
+            let used = json!({"before": before, "read": true, "checksum": checksum});
+            assert_eq!(user.needs_of(&format!("~/{name}"), &used, false), expected, "{name}: {used}");
+        }
+    }
+}
+
+#[test]
 fn a_write_matters_unless_it_is_temporary_or_a_cache() {
     let user = User::with("raw/a.csv");
     let written = json!({"written": true, "after": {"stamp": [1, 0, 0]}});
@@ -91,6 +116,14 @@ fn the_workers_home_and_the_jobs_parent_stand_for_the_users() {
     assert_eq!(user.needs(&report, false), "Input .config/fit, Input raw");
     user.disk.discards.push(user.home.join(".config"));
     assert_eq!(user.needs(&report, false), "Input raw");
+}
+
+#[test]
+fn the_absolute_path_of_a_file_that_was_sent_must_be_named_as_such() {
+    let user = User::with("raw/a.csv");
+    let report = json!({"outside": {"~/study/fit.py": {"tested": true}}, "surroundings": {"root": "/w/7/files"}});
+    let [need] = &user.disk.judge(&user.report(&report), false)[..] else { panic!() };
+    assert_eq!(need.remedy().unwrap().0.typed(&user.disk.root), user.home.join("study/fit.py"));
 }
 
 #[test]

@@ -13,21 +13,33 @@ use mutirao_wire::JobId;
 
 use super::Transaction;
 use crate::engine::results::CollectedJob;
-use crate::engine::saving::{JobDescription, save_folder, save_named};
+use crate::engine::saving::{JobDescription, save_entry, save_folder, save_named};
 use crate::files::edits::EditTracker;
 use crate::files::merge::JobToMerge;
 use crate::files::outputs::JobOutputs;
 use crate::files::saved::SavedOutputs;
+use crate::outside::ResultCheck;
 
 impl Transaction {
     /// Whether the user has given a destination for files of this job.
     pub fn wants(&self, job: &CollectedJob<'_, JobDescription>) -> bool {
-        self.folder_dir_of(job.id).is_some() || self.merges() || !job.info.outputs.is_empty()
+        self.folder_dir_of(job.id).is_some() || self.merges() || !job.info.outputs.is_empty() || self.has_agreed(job.id)
     }
 
-    /// Leaves the changes of a job whose result was refused to a later command.
-    pub fn withhold(&self, job: &JobId) {
-        locked(&self.withheld).insert(job.clone());
+    /// Leaves the changes of a job whose result `check` has refused to a later command, or else adds the outputs that the
+    /// user has agreed to.
+    pub fn follow(&self, check: &ResultCheck, job: &JobId, is_ok: bool) {
+        let agreed = check.take_agreed(job);
+        if !is_ok && check.is_withheld(job) {
+            locked(&self.withheld).insert(job.clone());
+        } else if !agreed.is_empty() {
+            locked(&self.agreed).insert(job.clone(), agreed);
+        }
+    }
+
+    /// Whether [`Transaction::follow`] has added outputs that are not saved yet.
+    pub fn has_agreed(&self, job: &JobId) -> bool {
+        locked(&self.agreed).contains_key(job)
     }
 
     /// The directory in which this job gets a folder.
@@ -43,7 +55,8 @@ impl Transaction {
             self.saved.postpone(job.id, named);
         }
         let saved = &self.saved.for_job(job.id);
-        let is_applied = if self.is_skipped(job.id) || (named.is_empty() && !self.merges()) {
+        let is_applied = if self.is_skipped(job.id) || (named.is_empty() && !self.merges() && !self.has_agreed(job.id))
+        {
             Ok(true)
         } else {
             let ended = JobToMerge { id: job.id, is_ok: job.status.is_ok(), line: &job.info.text, outputs };
@@ -70,11 +83,14 @@ impl Transaction {
             merge.inspect(|merge| merge.postpone(job.id));
             return Ok(false);
         }
+        let agreed = locked(&self.agreed).remove(job.id).unwrap_or_default();
+        let save_agreed =
+            |()| agreed.iter().try_for_each(|kept| save_entry(job.outputs, &kept.name, &kept.path, saved));
         let save = || {
             EditTracker::record(self.edits.iter().map(Arc::as_ref), job, saved, || {
                 // The named outputs of a failed job must not replace good files.
                 let edited = merge.map_or(Ok(job.is_ok.then(Vec::new)), |merge| merge.apply(job, saved))?;
-                edited.map(|edited| save_named().map(|()| edited)).transpose()
+                edited.map(|edited| save_named().and_then(save_agreed).map(|()| edited)).transpose()
             })
         };
         // The job stays pending until its edits are recorded, because a later command would otherwise roll them back.

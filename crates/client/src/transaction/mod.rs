@@ -47,6 +47,7 @@ use crate::files::incidental::IncidentalFiles;
 use crate::files::merge::OutputMerge;
 use crate::files::pending::PendingJob;
 use crate::files::saved::{OutputKind, SavedOutputs};
+use crate::outside::KeptOutput;
 use crate::project::Project;
 use crate::user_files::undo::{self, UndoError, UndoReport, UndoTarget};
 
@@ -69,7 +70,7 @@ pub struct RunFiles {
     pub merges: bool,
     /// Whether repeating the command must not apply an edit twice.
     pub tracks_edits: bool,
-    /// Whether the jobs have a setup, whose uses nothing observes.
+    /// Whether the jobs have a setup, whose uses of their inputs no report has.
     pub has_setup: bool,
     /// The valid [patterns](mutirao_files::scan::PathPatterns) of the outputs that are not merged.
     pub discards: Vec<String>,
@@ -110,6 +111,8 @@ pub struct Transaction<Stage = Begun> {
     pending: Option<Arc<HashMap<JobId, PendingJob>>>,
     /// The jobs of which nothing is merged, unlike of other failed ones.
     withheld: Arc<Mutex<HashSet<JobId>>>,
+    /// The outputs of each job that the user has agreed to after it had ended.
+    agreed: Arc<Mutex<HashMap<JobId, Vec<KeptOutput>>>>,
     stage: PhantomData<Stage>,
 }
 

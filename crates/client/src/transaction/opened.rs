@@ -175,6 +175,7 @@ impl Transaction<Opened> {
             expects_files,
             pending,
             withheld: Arc::default(),
+            agreed: Arc::default(),
             stage: PhantomData,
         })
     }

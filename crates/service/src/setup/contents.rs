@@ -16,7 +16,7 @@ use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
 pub(super) const FILES: &str = "files";
-const MANIFEST_FILE: &str = "inputs.json";
+pub(super) const MANIFEST_FILE: &str = "inputs.json";
 
 /// The minimum size that is counted for a file, in bytes.
 const BLOCK: u64 = 4096;
@@ -194,7 +194,7 @@ pub(crate) fn link(to: &Path, path: &Path) -> io::Result<()> {
 pub(super) fn find_products(root: &Path) -> io::Result<Vec<PathBuf>> {
     let mut manifest = InputManifest::read(root).ok_or(ErrorKind::NotFound)?;
     let mut products = Vec::new();
-    let mut bytes: u64 = 0;
+    let mut bytes = size_of_tree(&root.join(super::HOME_DIR));
     let is_input_directory = |path: &Path| manifest.inputs.get(&key_of(path)).is_some_and(|it| it.digest.is_empty());
     walk(&root.join(FILES), |path, found| {
         bytes = bytes.saturating_add(found.len().max(BLOCK));
@@ -208,6 +208,19 @@ pub(super) fn find_products(root: &Path) -> io::Result<Vec<PathBuf>> {
     })?;
     manifest.bytes = bytes.max(BLOCK);
     manifest.write(root).map(|()| products)
+}
+
+/// The size of the entries that can be read.
+fn size_of_tree(dir: &Path) -> u64 {
+    let entries = walkdir::WalkDir::new(dir).min_depth(1).into_iter().flatten();
+    entries
+        .filter_map(|entry| entry.metadata().ok())
+        .fold(0, |bytes, found| bytes.saturating_add(found.len().max(BLOCK)))
+}
+
+/// Records the size of a directory without inputs, and resets its age.
+pub(super) fn record_size(root: &Path) -> io::Result<()> {
+    InputManifest { bytes: size_of_tree(&root.join(FILES)).max(BLOCK), ..InputManifest::default() }.write(root)
 }
 
 /// Resets the age of a setup directory.

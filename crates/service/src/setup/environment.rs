@@ -94,7 +94,7 @@ impl SetupAccess {
         key.family =
             table.dirs.iter().find(|it| it.key.version == key.version && it.products().is_some())?.key.family.clone();
         let at = table.find(&run_once_spec(), &key)?;
-        table.dirs[at].products().map(|_| self.lease(&mut table.dirs[at], &key))
+        table.dirs[at].products().map(|_| self.setups.lease(&mut table.dirs[at], &key))
     }
 
     /// Leases the environment's directory, like [`SetupAccess::acquire`].

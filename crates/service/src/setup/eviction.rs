@@ -89,7 +89,7 @@ impl SetupCache {
         }
     }
 
-    fn delete(&self, name: &OsStr) {
+    pub(super) fn delete(&self, name: &OsStr) {
         let mut table = self.table();
         if table.dirs.iter().any(|it| *it.name == *name && it.users > 0) {
             return;

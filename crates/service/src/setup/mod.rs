@@ -12,6 +12,8 @@
 //!   setups/FAMILY-N/succeeded      the digest of the inputs, and the fingerprint of `files` after the setup
 //!   setups/FAMILY-N/doubts.json    the setup's sandbox violations
 //!   setups/FAMILY-N/spares         copies for the next jobs
+//!   setups/FAMILY-N/.home          the setup's private home
+//!   setups/FAMILY-N/.uses.json     what the setup has read and missed
 //!   setups/packages                the unpacked packages that environments share
 //! ```
 //!
@@ -21,6 +23,7 @@
 //! Permissions do not stop root, so the worker checks it after each job. A sandboxed job can only read it. The worker
 //! then never works where a guest is changing links, and measuring a job's disk need not walk a whole environment.
 
+mod caches;
 mod changes;
 mod contents;
 mod environment;
@@ -35,6 +38,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+pub use caches::CacheAccess;
 pub(crate) use contents::link;
 pub(crate) use environment::CondaInstallation;
 pub use environment::JobCondaEnv;
@@ -60,6 +64,12 @@ const MAX_DIRS: usize = 64;
 
 const SUCCEEDED: &str = "succeeded";
 const VIOLATIONS_FILE: &str = "doubts.json";
+const REPORT_FILE: &str = ".uses.json";
+pub(crate) const HOME_DIR: &str = ".home";
+
+/// The names that the worker uses beside a setup's directory.
+pub(crate) const ENTRIES: [&str; 7] =
+    [contents::FILES, contents::MANIFEST_FILE, SUCCEEDED, VIOLATIONS_FILE, "spares", REPORT_FILE, HOME_DIR];
 
 /// An upper bound on the granularity of file timestamps. Waiting this long after a setup ensures that any write by the
 /// first job changes a timestamp, and so can be detected.
@@ -179,6 +189,18 @@ impl SetupCache {
     fn table(&self) -> MutexGuard<'_, SetupTable> {
         locked(&self.table)
     }
+
+    fn lease(self: &Arc<Self>, entry: &mut SetupEntry, key: &SetupKey) -> SetupLease {
+        entry.is_shared = entry.users > 0;
+        entry.users += 1;
+        SetupLease {
+            setups: Arc::clone(self),
+            name: entry.name.clone(),
+            key: key.clone(),
+            number: entry.number,
+            products: entry.products(),
+        }
+    }
 }
 
 impl SetupAccess {
@@ -197,7 +219,7 @@ impl SetupAccess {
         let key = self.key(setup, python.as_deref(), true, installed.as_ref().map(SetupLease::dir));
         let mut table = self.setups.table();
         let entry = table.dirs.iter_mut().find(|entry| entry.key == key)?;
-        let lease = matches!(entry.state, SetupState::Ready(_)).then(|| self.lease(entry, &key))?;
+        let lease = matches!(entry.state, SetupState::Ready(_)).then(|| self.setups.lease(entry, &key))?;
         if let Some(environment) = &self.environment {
             *locked(&environment.reserved) = installed;
         }
@@ -237,13 +259,13 @@ impl SetupAccess {
             let number = table.preparations;
             let entry = &mut table.dirs[at];
             match &entry.state {
-                SetupState::Ready(_) => return Ok(Some(self.lease(entry, &key))),
+                SetupState::Ready(_) => return Ok(Some(self.setups.lease(entry, &key))),
                 SetupState::Failed(failure, at) if at.elapsed() < FAILURE_TTL => return Err(failure.clone()),
                 _ if entry.users == 0 => {
                     entry.state = SetupState::Preparing;
                     entry.number = number;
                     entry.key = key.clone();
-                    return Ok(Some(self.lease(entry, &key)));
+                    return Ok(Some(self.setups.lease(entry, &key)));
                 }
                 _ if is_stopped() => return Ok(None),
                 _ => {}
@@ -268,6 +290,7 @@ impl SetupAccess {
         let mut version = String::new();
         if !is_resident {
             text += &self.spec.setup_key(setup);
+            text += if self.spec.plain { " plain" } else { "" };
             text.extend(self.spec.project.as_ref().map(|project| format_stable(" at %", &[&project.dir]).0));
             version.clone_from(&self.job_files().digest);
             for in_place in setup.datasets.iter().flatten().filter_map(|path| self.spec.datasets_in_place.get(path)) {
@@ -277,22 +300,14 @@ impl SetupAccess {
         let run = setup.run.clone().unwrap_or_else(|| self.run.clone());
         SetupKey { family: contents::digest_of(text.as_bytes()), version, run }
     }
-
-    fn lease(&self, entry: &mut SetupEntry, key: &SetupKey) -> SetupLease {
-        entry.is_shared = entry.users > 0;
-        entry.users += 1;
-        let setups = Arc::clone(&self.setups);
-        SetupLease {
-            setups,
-            name: entry.name.clone(),
-            key: key.clone(),
-            number: entry.number,
-            products: entry.products(),
-        }
-    }
 }
 
 impl SetupEntry {
+    fn new(name: String, key: SetupKey) -> SetupEntry {
+        let state = SetupState::Preparing;
+        SetupEntry { name, key, is_shared: false, is_superseded: false, number: 0, users: 0, released: None, state }
+    }
+
     fn products(&self) -> Option<Arc<SetupProducts>> {
         if let SetupState::Ready(products) = &self.state { Some(Arc::clone(products)) } else { None }
     }
@@ -339,18 +354,7 @@ impl SetupTable {
         for former in self.dirs.extract_if(.., |entry| entry.name == name).filter(|entry| !is_modified(entry)) {
             remember(&mut self.displaced, former.key);
         }
-        let key = key.clone();
-        let state = SetupState::Preparing;
-        self.dirs.push(SetupEntry {
-            name,
-            key,
-            is_shared: false,
-            is_superseded: false,
-            number: 0,
-            users: 0,
-            released: None,
-            state,
-        });
+        self.dirs.push(SetupEntry::new(name, key.clone()));
         self.dirs.len() - 1
     }
 }
@@ -369,6 +373,10 @@ impl SetupLease {
     pub(crate) fn violations(&self) -> Vec<SandboxViolation> {
         let stored = fs::read(self.dir().with_file_name(VIOLATIONS_FILE)).unwrap_or_default();
         serde_json::from_slice(&stored).unwrap_or_default()
+    }
+
+    pub(crate) fn report_file(&self) -> PathBuf {
+        self.root().join(REPORT_FILE)
     }
 
     fn root(&self) -> PathBuf {
@@ -594,6 +602,25 @@ mod tests {
         assert!(used.dir().exists() && !unused.exists());
         assert_eq!(fs::read_dir(worker.0.path()).unwrap().count(), 2);
         assert!(worker.job("rui", "1").1);
+    }
+
+    #[test]
+    fn home_caches_count_towards_the_limit_and_are_evicted_when_no_job_uses_them() {
+        let worker = SetupFixture::with_limit(30_000);
+        let fill = |owner: &str, bytes: usize| {
+            let lease = CacheAccess { setups: Arc::clone(&worker.1), owner: owner.to_owned() }.lease("", u64::MAX);
+            lease.inspect(|lease| fs::write(lease.dir().join("model"), vec![0; bytes]).unwrap()).unwrap()
+        };
+        let small = fill("ana", 5000).dir();
+        worker.1.trim_home_caches();
+        assert!(small.exists());
+        let lease = fill("rui", 50_000);
+        let large = lease.dir();
+        worker.1.trim_home_caches();
+        assert!(large != small && large.exists());
+        drop(lease);
+        worker.1.trim_home_caches();
+        assert!(!large.exists());
     }
 
     #[test]

@@ -13,6 +13,7 @@ mod refreshes;
 mod repeats;
 mod residents;
 mod sandbox_dirs;
+mod setup_uses;
 mod slurm;
 mod start;
 mod stubs;
@@ -197,7 +198,7 @@ impl ShellService {
                 return outcome;
             }
             let mut prepared =
-                self.prepare_in_project(build_run_command(spec, context)?, layout, method, spec, context)?;
+                self.prepare_in_project(build_run_command(spec, context)?, layout, None, method, spec, context)?;
             run(&mut prepared, layout, spec, context)
         };
         let work = || self.with_project(method, spec, context, run_in);
@@ -310,7 +311,7 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
         if prepared.reports_only_misses {
             observed::keep_misses(&mut observation);
         }
-        observed::report(observation, &mut outcome, context);
+        observed::report(observation, Some(prepared), &mut outcome, context);
     }
     outcome
 }

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use mutirao_os::locked;
 use mutirao_process::observer::{self, ObserverFindings, ObserverSpec, Obstacle};
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::observation::{Observation, PathUse, Version, escape_path};
+use mutirao_wire::observation::{Observation, PathUse, Version, escape_path, unescape_path};
 use mutirao_wire::quote;
 use serde_json::Value;
 
-use super::{PreparedCommand, ProjectLayout, conda, datasets, project};
+use super::{JobPlaces, PreparedCommand, ProjectLayout, conda, datasets, project};
 use crate::{Context, Failure};
 
 impl PreparedCommand {
@@ -82,25 +82,32 @@ pub(super) fn add_input(observation: &mut Observation, file: Option<&Path>, cont
 }
 
 /// Adds a command's report to the result in its outcome.
-pub(super) fn report(mut observation: Observation, outcome: &mut Result<Value, Failure>, context: &Context) {
+pub(super) fn report(
+    mut observation: Observation,
+    prepared: Option<&PreparedCommand>,
+    outcome: &mut Result<Value, Failure>,
+    context: &Context,
+) {
+    prepared.iter().flat_map(|it| &it.setup_uses).for_each(|uses| uses.add_to(&mut observation));
     if let Some(place) = use_users_paths(&mut observation, context) {
         let failure = project::places::unshown(&place, context);
         *outcome = Err(datasets::override_outcome(std::mem::replace(outcome, Ok(Value::Null)), failure));
     }
     if let Ok(result) | Err(Failure { result: Some(result), .. }) = outcome {
+        prepared.iter().for_each(|prepared| prepared.add_checksums(&mut observation));
         crate::observation::submit(observation, result, context.0.workspace.as_deref());
     }
 }
 
 /// Makes a report name the user's paths. Returns a place that the command has needed, and this worker cannot show.
 pub(super) fn use_users_paths(observation: &mut Observation, context: &Context) -> Option<PathBuf> {
-    remove_own_paths(observation, context);
-    let places = locked(&context.0.workspace.as_ref()?.places).upgrade()?;
-    places.translate(observation)
+    let places = locked(&context.0.workspace.as_ref()?.places).upgrade();
+    remove_own_paths(observation, places.as_deref(), context);
+    places?.translate(observation)
 }
 
 /// Removes the outside paths that are the worker's own: its setups, its datasets, and the way to the job's directory.
-fn remove_own_paths(observation: &mut Observation, context: &Context) {
+fn remove_own_paths(observation: &mut Observation, places: Option<&JobPlaces>, context: &Context) {
     if observation.outside.is_empty() {
         return;
     }
@@ -124,5 +131,6 @@ fn remove_own_paths(observation: &mut Observation, context: &Context) {
             None => used.names.is_none() && run_text.strip_prefix(path).is_some_and(|rest| rest.starts_with('/')),
         }
     };
-    observation.outside.retain(|path, used| !is_own(path, used));
+    let is_in_home = |path: &str| places.is_some_and(|it| it.kept().any(|dir| unescape_path(path).starts_with(dir)));
+    observation.outside.retain(|path, used| !is_own(path, used) || is_in_home(path));
 }

@@ -787,7 +787,7 @@ fn result_of_reply(
         }
     };
     if let Some(observation) = observation {
-        super::observed::report(observation, &mut outcome, outputs.context);
+        super::observed::report(observation, None, &mut outcome, outputs.context);
     }
     outcome
 }

@@ -20,6 +20,7 @@ use mutirao_wire::terminal::{InheritedVariables, SEND_DIRECTORY, TerminalDiffere
 
 use super::empty_directory::EmptyDirectory;
 use super::project::places::JobPlaces;
+use super::setup_uses::SetupUses;
 use super::{ProgramStubs, SandboxDirs, ShellService, command_of, conda, project, slurm, terminal};
 use crate::gpus::unrequested;
 use crate::{Context, Failure, SlurmAllocation, locale, set_pwd, set_unless_given};
@@ -45,6 +46,7 @@ pub(super) struct PreparedCommand {
     /// Set if the command runs under the observer.
     pub(super) observer: Option<ObserverSpec>,
     pub(super) places: Arc<JobPlaces>,
+    pub(super) setup_uses: Option<SetupUses>,
     /// The terminal's variables, with the internal ones.
     pub(super) inherited: Option<InheritedVariables>,
     /// Whether the client gets the observer's report. A command that is only guarded has none.
@@ -80,6 +82,7 @@ impl PreparedCommand {
             view: None,
             observer: None,
             places: Arc::default(),
+            setup_uses: None,
             inherited: None,
             is_reported: false,
             may_be_in_copy: false,

@@ -9,16 +9,21 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mutirao_conventions::time_limits::max_setup_time;
+use mutirao_process::observer::{self, ObserverSpec};
 use mutirao_process::sandbox::SandboxPolicy;
+use mutirao_process::view::ViewError;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
+use mutirao_wire::observation::{PathUse, escape_path};
 use mutirao_wire::project::ROOT_VARIABLE;
 use mutirao_wire::quote;
 use mutirao_wire::setup::{SETUP_FAILED, SetupSpec};
 use mutirao_wire::time::human_duration;
 use serde_json::Value;
 
+use super::project::places::{Role, unshown};
 use super::residents::ResidentJob;
+use super::setup_uses::{self, SetupUses};
 use super::{
     OutputCollector, PreparedCommand, ProjectLayout, ShellService, build_command, build_run_command, describe_exit,
     execute, run,
@@ -36,6 +41,11 @@ pub(super) fn setup_failure(why: impl std::fmt::Display) -> Failure {
 
 pub(super) fn unusable_dir(error: io::Error) -> Failure {
     setup_failure(format!("cannot use the setup directory: {error}"))
+}
+
+/// Whether the client wants to know what the setup uses. That of a resident command only installs packages.
+fn is_observed(spec: &CommandSpec) -> bool {
+    spec.observes() && spec.resident.is_none()
 }
 
 /// An interpreter of this `version` that the sandbox `policy` allows. It prefers the path that the job has `named`.
@@ -80,7 +90,7 @@ impl ShellService {
                 let mut command = build_run_command(spec, context)?;
                 command.envs(root.map(|root| (ROOT_VARIABLE, root)));
                 let mut prepared = self.start_resident(command, method, spec, &lease, context)?;
-                layout.zip(root).map(|(it, root)| it.add_view(&mut prepared, root, spec, context)).transpose()?;
+                layout.zip(root).map(|(it, root)| it.add_view(&mut prepared, root, None, spec, context)).transpose()?;
                 Ok(prepared)
             };
             let job = ResidentJob { resident, spec, layout, is_sandboxed: self.policy_for(method).is_some(), context };
@@ -95,7 +105,8 @@ impl ShellService {
         let explicit_dir = command.get_current_dir().filter(|dir| *dir != Path::new(".")).map(Path::to_owned);
         let setup_dir = layout.map_or_else(|| dir.clone(), |layout| layout.start_in(&dir));
         set_unless_given(&mut command, SETUP_DIR, explicit_dir.as_ref().unwrap_or(&setup_dir));
-        let mut start = self.prepare_in_project(command, layout, method, spec, context)?;
+        let mut start = self.prepare_in_project(command, layout, Some(&lease), method, spec, context)?;
+        start.setup_uses = SetupUses::of(&lease).map_err(unusable_dir).inspect_err(blame_setup)?;
         start.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.allow_read(&dir));
         start.violations.extend(lease.violations());
         let (Some(products), None) = (&lease.products, explicit_dir) else {
@@ -166,7 +177,10 @@ impl ShellService {
             }
             self.check_datasets_in_place(method, spec)
         };
-        let is_reused = spec.dir.as_deref().is_none_or(|dir| dir == ".") && lease.is_current();
+        let can_observe = || self.policy_for(method).is_some() || observer::unavailable_reason().is_none();
+        // Nothing tells what an unobserved setup has lacked.
+        let is_unchecked = is_observed(spec) && can_observe() && !lease.report_file().exists();
+        let is_reused = spec.dir.as_deref().is_none_or(|dir| dir == ".") && !is_unchecked && lease.is_current();
         let mut outcome = if is_reused && setup.once { Ok(()) } else { run_line(is_reused) };
         let was_disk_full = outcome.is_err() && lease.setups.is_disk_full() && lease.setups.clear_caches();
         // Retry in a clean directory if the failure may not recur: a setup such as `mkdir build` fails in a reused
@@ -180,8 +194,46 @@ impl ShellService {
         lease.finish(outcome, access.job_files(), unusable_dir).map(|()| Some(lease))
     }
 
-    /// Runs the setup with the variables of the job. If the job names a directory, the setup runs there too. Sets
-    /// `hit_oom` if the OOM killer may have hit it.
+    /// Prepares the setup in `dir`, with the variables and places of the job. If the job names a directory, the setup runs
+    /// there too.
+    fn prepare_setup(
+        &self,
+        layout: Option<&ProjectLayout<'_>>,
+        method: &str,
+        spec: &CommandSpec,
+        dir: &Path,
+        role: Role<'_>,
+        context: &Context,
+    ) -> Result<PreparedCommand, Failure> {
+        let setup = spec.check_setup().map_err(Failure::refused)?;
+        let start_dir = layout.map_or_else(|| dir.to_owned(), |layout| layout.start_in(dir));
+        let explicit_dir = spec.dir.as_deref().filter(|dir| *dir != ".");
+        let command = build_command(&spec.for_setup(setup, explicit_dir))
+            .map_err(|why| setup_failure(format!("in `setup`, {why}")))?;
+        let mut command = self.with_python(command, spec.python.as_deref(), method)?;
+        set_unless_given(&mut command, SETUP_DIR, explicit_dir.map_or(&*start_dir, Path::new));
+        command.envs(layout.map(|_| (ROOT_VARIABLE, dir)));
+        let mut prepared =
+            self.prepare_command(command, method, spec, context).map_err(|failure| setup_failure(failure.detail))?;
+        // These variables are specific to one job, so the setup does not get them.
+        prepared.remove_path_variables(std::iter::empty());
+        if explicit_dir.is_none() {
+            prepared.set_dir(&start_dir);
+        }
+        prepared.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.restrict_writes_to(dir));
+        if spec.resident.is_none() {
+            prepared.add_places(layout.map(|layout| (layout, dir)), role, spec, context)?;
+        }
+        if is_observed(spec) && prepared.is_observable() {
+            let root = explicit_dir.is_none().then(|| dir.to_owned());
+            let surroundings = prepared.surroundings(root.as_deref());
+            prepared.observer =
+                prepared.observer_spec(None, context).map(|it| ObserverSpec { root, surroundings, ..it });
+        }
+        Ok(prepared)
+    }
+
+    /// Runs the setup. Sets `hit_oom` if the OOM killer may have hit it.
     fn run_setup(
         &self,
         layout: Option<&ProjectLayout<'_>>,
@@ -191,27 +243,18 @@ impl ShellService {
         hit_oom: &Cell<bool>,
         context: &Context,
     ) -> Result<(), Failure> {
-        let setup = spec.check_setup().map_err(Failure::refused)?;
         let dir = crate::real_dir(&lease.dir()).map_err(unusable_dir)?;
         // Many jobs share a setup's products, so it never sees its copy of a project at the project's own path.
         let _added = layout.map(|layout| layout.add_entries(&dir, false)).transpose().map_err(unusable_dir)?;
-        let start_dir = layout.map_or_else(|| dir.clone(), |layout| layout.start_in(&dir));
-        let explicit_dir = spec.dir.as_deref().filter(|dir| *dir != ".");
-        let command = build_command(&spec.for_setup(setup, explicit_dir))
-            .map_err(|why| setup_failure(format!("in `setup`, {why}")))?;
-        let mut command = self.with_python(command, spec.python.as_deref(), method)?;
-        set_unless_given(&mut command, SETUP_DIR, explicit_dir.map_or(&*start_dir, Path::new));
-        command.envs(layout.map(|_| (ROOT_VARIABLE, &dir)));
-        let mut prepared =
-            self.prepare_command(command, method, spec, context).map_err(|failure| setup_failure(failure.detail))?;
-        // These variables are specific to one job, so the setup does not get them.
-        prepared.remove_path_variables(std::iter::empty());
-        if explicit_dir.is_none() {
-            prepared.set_dir(&start_dir);
-        }
-        prepared.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.restrict_writes_to(&dir));
+        let prepare =
+            |may_have_view| self.prepare_setup(layout, method, spec, &dir, Role::Setup(lease, may_have_view), context);
+        let mut prepared = prepare(true)?;
         let mut outputs = OutputCollector::for_setup(context);
-        let end = execute(&prepared, None, None, &mut outputs);
+        let mut end = execute(&prepared, None, None, &mut outputs);
+        if end.as_ref().is_err_and(|error| ViewError::of(error).is_some()) {
+            prepared = prepare(false)?;
+            end = execute(&prepared, None, None, &mut outputs);
+        }
         let end = end.map_err(|error| {
             let program = prepared.command.get_program();
             setup_failure(format!(
@@ -223,6 +266,18 @@ impl ShellService {
         let oom = super::overuse::oom_reason(&end, prepared.sandbox());
         hit_oom.set(oom.is_some());
         let missing = prepared.stubs.as_ref().and_then(|stubs| stubs.started().missing);
+        let missing = missing.or_else(|| super::observed::obstruction(end.observed.as_ref()?));
+        let mut report = end.observed.as_ref().map(|findings| findings.observation.clone());
+        if let Some(report) = &mut report {
+            let missed = prepared.stubs.iter().flat_map(|stubs| stubs.started().missed);
+            report
+                .outside
+                .extend(missed.map(|path| (escape_path(&path), PathUse { read: true, ..PathUse::default() })));
+            if let Some(place) = prepared.places.translate(report) {
+                return Err(unshown(&place, context));
+            }
+            setup_uses::keep_inputs(report, context.files().map(|files| &*files.dir));
+        }
         let unfinished = if status.is_some_and(|it| it.success()) { super::unfinished_work(&end) } else { None };
         let exceeded = super::exceeded_limit(&end, prepared.sandbox(), context);
         let why = match (exceeded.or(oom).or(missing).or(unfinished), status) {
@@ -230,7 +285,10 @@ impl ShellService {
             (None, Some(status)) if status.success() => {
                 match super::denial::explain(end.denied.as_deref(), &end.violations, outputs.is_strict()) {
                     Some(why) => outputs.with_remedy(&why),
-                    None => return lease.store_violations(&end.violations).map_err(unusable_dir),
+                    None => {
+                        report.map(|report| setup_uses::store(report, lease)).transpose().map_err(unusable_dir)?;
+                        return lease.store_violations(&end.violations).map_err(unusable_dir);
+                    }
                 }
             }
             (None, Some(status)) => describe_exit(status),
@@ -245,6 +303,10 @@ impl ShellService {
         let mut result = outputs.result(status.filter(|status| !status.success()), &end);
         // The truncated part of a setup's output is not saved, so clients must not try to download it.
         result.as_object_mut().into_iter().for_each(|members| members.retain(|name, _| !name.ends_with("_LEFT_OUT")));
+        if let Some(report) = report {
+            // The other jobs of the run fail with the same result, so the report cannot be among the outputs of this one.
+            crate::observation::submit(report, &mut result, None);
+        }
         Err(setup_failure(why).with(result))
     }
 

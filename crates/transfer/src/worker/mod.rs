@@ -34,7 +34,7 @@ use mutirao_files::unread::OpenWatch;
 use mutirao_files::worker::{Checkout, worker_entries};
 use mutirao_files::{RECONNECT_TIMEOUT, STALL_TIMEOUT, TreePath, is_transient, stopped};
 use mutirao_process::limits;
-use mutirao_service::setup::{JobCondaEnv, SetupAccess, SetupLease};
+use mutirao_service::setup::{CacheAccess, JobCondaEnv, SetupAccess, SetupLease};
 use mutirao_service::{Failure, Workspace};
 use mutirao_state_machine::grace_policy::{GracePolicy, MAX_GRACE};
 use mutirao_state_machine::refusals::DISK_IS_FULL;
@@ -166,7 +166,7 @@ impl Transfers<'_> {
         let set = instructions.set.as_str();
         let scope = instructions.scope.as_ref().map(ToString::to_string);
         let mut workspace = Workspace::new(self.files.scratch.join(nonce()), instructions.max_bytes);
-        // The owner is absent if the master has found no setup in the parameters. No two users share a set either.
+        // The owner is absent if the master has found no setup or project in the parameters. No two users share a set either.
         let user = || {
             instructions
                 .owner
@@ -182,7 +182,8 @@ impl Transfers<'_> {
         workspace.is_guest = scope.is_some();
         if spec.project.is_some() || spec.places().is_some() {
             workspace.own_entries.extend(worker_entries().chain([OUTPUT_FILE, PRINTED_FILE]));
-            workspace.caches = scope.is_none().then(|| self.files.home_caches.clone());
+            let setups = Arc::clone(&self.files.shared.setups);
+            workspace.caches = scope.is_none().then(|| CacheAccess { setups, owner: owner(&run.method) });
         }
         workspace.command = Some((run.params.clone(), Arc::clone(&spec)));
         let environment =

@@ -2,7 +2,7 @@
 //!
 //! | The path is | It counts |
 //! |---|---|
-//! | temporary, a history, a font or a credential | never |
+//! | the system's, temporary, a history, a font or a credential | never |
 //! | a cache | if the job has only read it, and the user's has changed since |
 //! | on a disk that the user does not have | if the job has read or listed it, apart from the worker's settings |
 //! | anything else, or in the user's directory | always |
@@ -16,11 +16,11 @@ use mutirao_os::{FileStamp, nanoseconds_of};
 use mutirao_wire::observation::{PathUse, Surroundings, Version, escape_path, unescape_path};
 
 use super::outside::{JobUses, change_time};
-use crate::outside::UserDisk;
+use crate::outside::{UserDisk, is_systems};
 
 /// Whether it does not matter that the user has the version `now` of a path that the job has `used`.
 pub(super) fn is_incidental(path: &Path, used: &PathUse, now: &Version, job: &JobUses, disk: &UserDisk) -> bool {
-    if is_cache(path) || used.before == Version::Special {
+    if is_cache(path) || used.before == Version::Special || is_systems(path, &disk.root) {
         return true;
     }
     let kind = match kind_of(path, disk.home.as_deref()) {

@@ -28,8 +28,10 @@ use mutirao_wire::project::{ProjectSpec, ROOT_VARIABLE};
 use mutirao_wire::quote;
 use serde_json::Value;
 
+use self::places::Role;
 use super::{PreparedCommand, ShellService, conda};
 use crate::files::JobProject;
+use crate::setup::SetupLease;
 use crate::{Context, Failure, JobFiles, Workspace, set_unless_given};
 
 const RELATIVE_PATHS: &str = "use relative paths, or $JOB_PROJECT";
@@ -91,18 +93,19 @@ impl ShellService {
         work(Some(&ProjectLayout::new(project, false, spec, context)?))
     }
 
-    /// Like [`ShellService::prepare_command`], for a command that starts in its project if it has one.
+    /// Like [`ShellService::prepare_command`], for a command that starts in its project if it has one, after its `setup`.
     pub(super) fn prepare_in_project(
         &self,
         mut command: Command,
         layout: Option<&ProjectLayout<'_>>,
+        setup: Option<&SetupLease>,
         method: &str,
         spec: &CommandSpec,
         context: &Context,
     ) -> Result<PreparedCommand, Failure> {
         let Some(layout) = layout else {
             let mut prepared = self.prepare_command(command, method, spec, context)?;
-            return prepared.add_places(None, spec, context).map(|()| prepared);
+            return prepared.add_places(None, Role::Job(setup), spec, context).map(|()| prepared);
         };
         command.env(ROOT_VARIABLE, layout.root());
         if layout.has_own_path {
@@ -116,7 +119,7 @@ impl ShellService {
         let mut prepared = self.prepare_command(command, method, spec, context)?;
         prepared.set_dir(&layout.start_in(layout.root()));
         prepared.use_terminal_pwd(spec);
-        layout.add_view(&mut prepared, layout.root(), spec, context)?;
+        layout.add_view(&mut prepared, layout.root(), setup, spec, context)?;
         Ok(prepared)
     }
 }
@@ -172,10 +175,11 @@ impl<'a> ProjectLayout<'a> {
         &self,
         prepared: &mut PreparedCommand,
         seen: &Path,
+        setup: Option<&SetupLease>,
         spec: &CommandSpec,
         context: &Context,
     ) -> Result<(), Failure> {
-        prepared.add_places(Some((self, seen)), spec, context)?;
+        prepared.add_places(Some((self, seen)), Role::Job(setup), spec, context)?;
         if !self.has_own_path && prepared.sandbox().is_none() && self.is_real_project_news() {
             prepared.warnings += &format!(
                 "mutirao: warning: on this worker, absolute paths into {} lead to the real project, not to the job's \

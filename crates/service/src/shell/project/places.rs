@@ -8,6 +8,9 @@
 //!
 //! A private home is at the user's own path if the view can have it there without hiding anything of the worker. A job
 //! that cannot reach a place in the way in which the user has named it is refused.
+//!
+//! A setup gets the same home and inputs. Its home lasts as long as its products, which may name it, and the homes of its
+//! jobs have links to what it has put there.
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
@@ -18,7 +21,6 @@ use mutirao_os::fingerprints::directory_id;
 use mutirao_os::locked;
 use mutirao_os::observed::version_at;
 use mutirao_process::view::{Shown, View};
-use mutirao_wire::batch::digest;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::observation::{Version, escape_path, unescape_path};
@@ -29,11 +31,21 @@ use tempfile::TempDir;
 
 use super::scaffold::{Part, Scaffold};
 use super::{ProjectLayout, join, load_gpu_driver, view_failure};
+use crate::setup::{self, SetupLease};
 use crate::shell::PreparedCommand;
 use crate::{Context, Failure, Workspace};
 
 /// The directories of a private home that all jobs of its user share.
 const CACHES: [&str; 4] = [".cache", ".ccache", ".nv", ".triton"];
+
+/// Which command gets the places.
+#[derive(Clone, Copy)]
+pub(in crate::shell) enum Role<'a> {
+    /// A job, with its setup.
+    Job(Option<&'a SetupLease>),
+    /// A setup, and whether it may have a view.
+    Setup(&'a SetupLease, bool),
+}
 
 /// A path that the user has named.
 pub(super) struct Place {
@@ -75,7 +87,9 @@ pub(crate) struct JobPlaces {
     /// The user's version of each settings file that the home has got.
     pub(super) settings: BTreeMap<PathBuf, Version>,
     /// The directory with the user's caches, if the home has links to them.
-    pub(super) caches: Option<PathBuf>,
+    pub(super) caches: Option<(PathBuf, SetupLease)>,
+    /// The home of the job's setup, if the home has links to its entries.
+    pub(super) setup_home: Option<PathBuf>,
     /// What the view has, apart from the project.
     pub(super) shown: BTreeMap<PathBuf, Shown>,
     private: Option<TempDir>,
@@ -84,10 +98,14 @@ pub(crate) struct JobPlaces {
 /// What is known about a command while its places are prepared.
 struct Site<'a> {
     workspace: &'a Workspace,
-    /// The job's directory, and where the command sees it.
+    role: Role<'a>,
+    /// The command's directory, and where it sees that.
     dir: PathBuf,
     seen: &'a Path,
+    scratch: &'a Path,
     has_view: bool,
+    /// Whether the view has the project at its own path.
+    has_own_path: bool,
     /// The private home, and whether the view has it at the user's own path.
     home: Option<(PathBuf, bool)>,
     shown: BTreeMap<PathBuf, Shown>,
@@ -156,6 +174,7 @@ impl PreparedCommand {
     pub(in crate::shell) fn add_places(
         &mut self,
         project: Option<(&ProjectLayout<'_>, &Path)>,
+        role: Role<'_>,
         spec: &CommandSpec,
         context: &Context,
     ) -> Result<(), Failure> {
@@ -164,7 +183,8 @@ impl PreparedCommand {
             return Ok(());
         }
         let layout = project.map(|(layout, _)| layout);
-        let has_own_path = layout.is_some_and(|layout| layout.has_own_path);
+        let is_job = matches!(role, Role::Job(_));
+        let has_own_path = is_job && layout.is_some_and(|layout| layout.has_own_path);
         let variable = self.inherited.as_ref().and_then(|variables| variables.0.get(SETTINGS_VARIABLE));
         let settings: Option<HomeSettings> = variable.and_then(|it| serde_json::from_slice(it.as_encoded_bytes()).ok());
         let given = spec.places();
@@ -177,6 +197,7 @@ impl PreparedCommand {
             ..JobPlaces::default()
         };
         places.scaffold.is_sandboxed = self.sandbox().is_some();
+        places.scaffold.is_reused = !is_job;
         if let (Some(given), None) = (given, &spec.resident) {
             for named in &given.named {
                 match Place::of(named, &given.parents, self) {
@@ -189,35 +210,53 @@ impl PreparedCommand {
         // An output comes before the input at the same path.
         places.places.sort_by(|one, other| (&one.path, &one.input).cmp(&(&other.path, &other.input)));
         let broken = |error: io::Error| Failure::broken(format!("cannot prepare the job's home and paths: {error}"));
-        let dir = crate::real_dir(&files.dir).map_err(broken)?;
+        let job_dir = crate::real_dir(&files.dir).map_err(broken)?;
         // The checkpoint of a sandboxed job may have put a link to the owner's files in the place of an input.
         for input in places.places.iter().filter_map(|place| place.input.as_ref()) {
-            if dir.join(input).canonicalize().is_ok_and(|real| !real.starts_with(&dir)) {
+            if job_dir.join(input).canonicalize().is_ok_and(|real| !real.starts_with(&job_dir)) {
                 return Err(Failure::refused(format!("the input {input:?} leads out of the job's directory")));
             }
         }
+        let dir = match role {
+            Role::Job(_) => job_dir.clone(),
+            Role::Setup(lease, _) => crate::real_dir(&lease.dir()).map_err(broken)?,
+        };
         let mut site = Site {
             workspace,
+            role,
+            scratch: job_dir.ancestors().nth(2).unwrap_or(&job_dir),
+            has_own_path,
             seen: project.map_or(&*dir, |(_, seen)| seen),
             dir: dir.clone(),
-            has_view: has_own_path || layout.is_none() && workspace.view_error.get().is_none(),
+            has_view: workspace.view_error.get().is_none() && !matches!(role, Role::Setup(_, false)),
             home: None,
             shown: BTreeMap::new(),
         };
         places.add_home(&mut site, self, settings, spec).map_err(broken)?;
+        places.places.retain(|place| is_job || place.input.as_ref().is_some_and(|name| dir.join(name).exists()));
         for index in 0..places.places.len() {
-            if !places.add_place(index, &mut site, spec).map_err(broken)? {
+            if !places.add_place(index, &mut site, spec).map_err(broken)? && is_job {
                 return Err(unshown(&places.places[index].path, context));
             }
         }
+        places.link_setup_home(&site).map_err(broken)?;
         if has_own_path || !site.shown.is_empty() {
             load_gpu_driver(context);
-            let view = places.plan_view(&site, layout);
-            self.view = Some(view.map_err(|error| view_failure(error, context))?);
+            self.view = match places.plan_view(&site, if is_job { layout } else { None }) {
+                Ok(view) => Some(view),
+                Err(error) => match role {
+                    Role::Job(_) => return Err(view_failure(error, context)),
+                    Role::Setup(lease, _) => return self.add_places(project, Role::Setup(lease, false), spec, context),
+                },
+            };
         }
         if let Some(sandbox_dirs) = &mut self.sandbox_dirs {
             let beside = places.beside.iter().flat_map(|beside| places.scaffold.directories_in(beside));
             sandbox_dirs.spec.writable.extend(places.roots.iter().map(|(root, _)| root).chain(beside).cloned());
+            // The command must not be able to replace these directories, in which the worker prepares other jobs.
+            let caches = places.caches.iter().flat_map(|(dir, _)| CACHES.map(|name| dir.join(name)));
+            sandbox_dirs.spec.writable.extend(caches);
+            places.setup_home.iter().for_each(|dir| sandbox_dirs.spec.allow_read(dir));
         }
         places.set_variables(&site, self);
         self.places = Arc::new(JobPlaces { shown: site.shown, dir: Some(dir), ..places });
@@ -226,18 +265,18 @@ impl PreparedCommand {
     }
 }
 
-impl Site<'_> {
-    fn scratch(&self) -> &Path {
-        self.dir.ancestors().nth(2).unwrap_or(&self.dir)
-    }
-}
-
 impl JobPlaces {
     /// The path of a new private directory that stands for the user's `path`.
     fn new_root(&mut self, path: &Path, site: &Site<'_>) -> io::Result<PathBuf> {
+        if let Role::Setup(..) = site.role {
+            // A setup has no outputs, and so only its home.
+            let home = site.dir.with_file_name(setup::HOME_DIR);
+            self.roots.push((home.clone(), path.to_owned()));
+            return Ok(home);
+        }
         let private = match self.private.take() {
             Some(private) => private,
-            None => crate::shell::sandbox_dirs::private_dir_with(".places-", site.scratch())?,
+            None => crate::shell::sandbox_dirs::private_dir_with(".places-", site.scratch)?,
         };
         let root = self.private.insert(private).path().join(self.roots.len().to_string());
         self.roots.push((root.clone(), path.to_owned()));
@@ -257,16 +296,18 @@ impl JobPlaces {
         let own = if prepared.sandbox().is_some() { None } else { env::home_dir() };
         let is_shared = own.as_ref().is_some_and(|own| is_same(own, &[home.id]));
         // Without a view, the user's own home would lead to the real project.
-        let needs_link = !site.has_view && spec.project.as_ref().is_some_and(|project| project.is_named_from_home);
+        let needs_link = !site.has_own_path && spec.project.as_ref().is_some_and(|project| project.is_named_from_home);
         if !is_wanted || spec.env.contains_key("HOME") || is_shared && !needs_link {
             return Ok(());
         }
-        let is_mounted = self.is_project && site.has_view && home.path == home.real && !home.path.join(".").is_dir();
-        let user = format!("{:x}", digest([home.path.as_os_str().as_encoded_bytes(), &home.id.origin.to_le_bytes()]));
+        let is_mounted = site.has_own_path && home.path == home.real && !home.path.join(".").is_dir();
+        let user = format!("{} {}", escape_path(&home.path), home.id.origin);
         let below = |path: &Path| home.below(path).filter(|it| it.file_name().is_some()).map(Path::to_owned);
         let project = self.anchor.as_deref().and_then(below);
         let in_place = spec.datasets_in_place.keys().filter_map(|path| checked(&escape_path(path.as_ref()), true));
         let in_place = Vec::from_iter(in_place.filter_map(|path| Some((below(&path)?, path))));
+        let named =
+            Vec::from_iter(self.places.iter().map(|place| &place.path).chain(&self.anchor).filter_map(|it| below(it)));
         let path = home.path.clone();
         // Nothing is collected from a sandboxed process that is still running, because it could swap in a link meanwhile.
         let uncollected = spec.resident.as_ref().and(prepared.sandbox()).map(|sandbox| sandbox.home.clone());
@@ -275,23 +316,25 @@ impl JobPlaces {
             _ if uncollected.is_some() => {}
             // Any other job may need the software in the worker's home, which it has without places too.
             Some(own) if is_shared || !self.is_project => self.scaffold.mirror(&dir, &own)?,
-            _ => fs::create_dir(&dir)?,
+            _ => self.scaffold.create_dir(&dir)?,
         }
         if let Some(caches) = &site.workspace.caches
             && self.is_project
             && !is_shared
-            && prepared.sandbox().is_none()
         {
-            if !caches.is_dir() {
-                mutirao_os::create_scratch_dir(caches)?;
-            }
-            let caches = self.caches.insert(caches.canonicalize()?.join(user));
+            // The caches count towards a sandbox's disk limit.
+            let lease = caches.lease(&user, prepared.sandbox().map_or(u64::MAX, |sandbox| sandbox.disk / 2))?;
+            let (caches, _) = self.caches.insert((crate::real_dir(&lease.dir())?, lease));
             for name in CACHES {
                 let cache = caches.join(name);
                 if !cache.is_dir() {
                     fs::create_dir_all(&cache)?;
                 }
-                self.scaffold.add(&dir, name.as_ref(), Part::Link(&cache))?;
+                // The scaffold cannot build below a link that a sandboxed job may write through.
+                let mut inner = named.iter().chain(in_place.iter().map(|(below, _)| below));
+                if !self.scaffold.is_sandboxed || !inner.any(|below| below.starts_with(name)) {
+                    self.scaffold.add(&dir, name.as_ref(), Part::Link(&cache))?;
+                }
             }
         }
         let settings = if is_shared { None } else { settings };
@@ -311,6 +354,20 @@ impl JobPlaces {
             site.shown.insert(path, Shown::Directory(dir.clone()));
         }
         site.home = Some((dir, is_mounted));
+        Ok(())
+    }
+
+    /// Gives a job's private home what its setup has put into its own.
+    fn link_setup_home(&mut self, site: &Site<'_>) -> io::Result<()> {
+        let (Role::Job(Some(lease)), Some((dir, _)), Some(home)) = (site.role, &site.home, &self.home) else {
+            return Ok(());
+        };
+        let origin = crate::real_dir(&lease.dir())?.with_file_name(setup::HOME_DIR);
+        if origin.is_dir() {
+            let named = Vec::from_iter(self.places.iter().filter_map(|place| Some(dir.join(home.below(&place.path)?))));
+            self.scaffold.fill(dir, &origin, &|path| named.iter().any(|place| place == path))?;
+            self.setup_home = Some(origin);
+        }
         Ok(())
     }
 
@@ -362,11 +419,11 @@ impl JobPlaces {
             if let Some(((home, false), below)) = &in_home {
                 self.scaffold.add(home, below, part)?;
             }
-            is_mounted = site.has_view && (self.is_project || !is_shared);
+            is_mounted = site.has_own_path || site.has_view && !is_shared;
             if is_mounted {
                 self.mount(path, shown, part, site)?;
             }
-            if !(self.is_project && site.has_view) {
+            if !site.has_own_path {
                 is_beside = self.link_beside(path, part, site);
             }
         }
@@ -417,7 +474,8 @@ impl JobPlaces {
     fn link_beside(&mut self, path: &Path, part: Part<'_>, site: &Site<'_>) -> bool {
         let below = self.anchor.as_ref().and_then(|anchor| path.strip_prefix(anchor.parent()?).ok());
         let (Some(below), Some(beside)) = (below, site.dir.parent()) else { return false };
-        let is_workers = site.workspace.own_entries.iter().any(|name| below.starts_with(name));
+        let own = if let Role::Setup(..) = site.role { &setup::ENTRIES[..] } else { &site.workspace.own_entries };
+        let is_workers = own.iter().any(|name| below.starts_with(name));
         // A sandboxed command cannot create entries there.
         let is_denied = self.scaffold.is_sandboxed && below.iter().count() == 1 && !matches!(part, Part::Link(_));
         if is_workers || is_denied || below.file_name().is_none() {
@@ -428,7 +486,7 @@ impl JobPlaces {
     }
 
     fn plan_view(&mut self, site: &Site<'_>, layout: Option<&ProjectLayout<'_>>) -> io::Result<View> {
-        let mut view = View::of_places(&site.shown, layout.map(ProjectLayout::root), site.scratch())?;
+        let mut view = View::of_places(&site.shown, layout.map(ProjectLayout::root), site.scratch)?;
         layout.into_iter().try_for_each(|layout| view.set_source(&layout.dir, &layout.kept))?;
         for place in self.places.iter().filter(|place| site.shown.get(&place.path) == Some(&Shown::Vacant)) {
             let is_nested = place.path.ancestors().skip(1).any(|above| site.shown.contains_key(above));

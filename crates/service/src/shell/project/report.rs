@@ -6,7 +6,7 @@
 //! | a path in its private home, or beside its directory | the user's path |
 //! | a named input at its own place | the input's entry in the job's directory, and any write at the user's path |
 //! | a named output | only what it has missed there, or would have changed if it had got it |
-//! | the worker's links, or what is in the user's caches | nothing |
+//! | the worker's links, or what is in the user's caches or the setup's home | nothing |
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -41,6 +41,11 @@ fn add(paths: &mut BTreeMap<String, PathUse>, path: &Path, used: PathUse) {
 }
 
 impl JobPlaces {
+    /// The worker's lasting directories into which the private home has links.
+    pub(in crate::shell) fn kept(&self) -> impl Iterator<Item = &PathBuf> {
+        self.caches.iter().map(|(dir, _)| dir).chain(&self.setup_home)
+    }
+
     /// Returns a place that the command has needed at a path where this worker cannot show it.
     pub(in crate::shell) fn translate(&self, observation: &mut Observation) -> Option<PathBuf> {
         let dir = self.dir.as_deref()?;
@@ -125,21 +130,22 @@ impl JobPlaces {
     /// The user's path for which a path on the worker's disk stands, if it is in a private directory.
     fn users_path(&self, real: &Path, dir: &Path) -> Option<PathBuf> {
         let of_input = || self.places.iter().find_map(|it| moved(real, &dir.join(it.input.as_ref()?), &it.path));
-        let in_cache = || moved(real, self.caches.as_ref()?, &self.home.as_ref()?.path);
+        let in_kept = || self.kept().find_map(|dir| moved(real, dir, &self.home.as_ref()?.path));
         let beside = || moved(real, dir.parent()?, self.anchor.as_ref()?.parent()?);
         self.roots
             .iter()
             .find_map(|(root, path)| moved(real, root, path))
             .or_else(of_input)
-            .or_else(in_cache)
+            .or_else(in_kept)
             .or_else(beside)
     }
 
-    /// Whether a use only concerns the way to the private directories, or what earlier jobs have cached.
+    /// Whether a use only concerns the way to the private directories, or what earlier jobs or the setup have left.
     fn is_workers(&self, real: &Path, used: &PathUse, is_private: bool) -> bool {
-        let is_cached = self.caches.as_ref().is_some_and(|caches| real.starts_with(caches));
-        let tops = || self.roots.iter().map(|(root, _)| root).chain(&self.caches);
-        is_cached && (!used.is_missed() || used.is_output())
+        let is_cached = self.caches.as_ref().is_some_and(|(caches, _)| real.starts_with(caches));
+        let is_kept = self.kept().any(|dir| real.starts_with(dir));
+        let tops = || self.roots.iter().map(|(root, _)| root).chain(self.kept());
+        (if used.is_output() { is_cached } else { is_kept && !used.is_missed() })
             || !is_private && used.names.is_none() && tops().any(|top| top.starts_with(real))
     }
 

@@ -35,6 +35,8 @@ pub(super) struct Scaffold {
     made: HashMap<PathBuf, Made>,
     /// Whether a link on the way is an error. Behind it may be a sandboxed job's own link, which leads anywhere.
     pub(super) is_sandboxed: bool,
+    /// Whether the directories may have the entries of an earlier command. Those that are in the way are replaced.
+    pub(super) is_reused: bool,
 }
 
 impl Scaffold {
@@ -52,6 +54,7 @@ impl Scaffold {
                 mutirao_os::remove_all(&path)?;
                 self.made.retain(|made, _| !made.starts_with(&path));
             }
+            None if self.is_reused => mutirao_os::remove_all(&path)?,
             None => {}
         }
         let made = match part {
@@ -84,13 +87,39 @@ impl Scaffold {
                 self.mirror(dir, &target)
             }
             Some(_) => Err(ErrorKind::NotADirectory.into()),
-            None => fs::create_dir(dir).map(|()| _ = self.made.insert(dir.to_owned(), Made::Directory(None))),
+            None => self.create_dir(dir),
         }
+    }
+
+    pub(super) fn create_dir(&mut self, dir: &Path) -> io::Result<()> {
+        if !self.is_reused {
+            fs::create_dir(dir)?;
+        } else if !is_real_dir(dir) {
+            mutirao_os::remove_all(dir)?;
+            fs::create_dir(dir)?;
+        }
+        self.made.insert(dir.to_owned(), Made::Directory(None));
+        Ok(())
+    }
+
+    /// Links the entries of `origin` that `dir` lacks, also in the directories that both have, unless `is_taken` holds
+    /// for their paths there.
+    pub(super) fn fill(&mut self, dir: &Path, origin: &Path, is_taken: &dyn Fn(&Path) -> bool) -> io::Result<()> {
+        for entry in fs::read_dir(origin)?.collect::<io::Result<Vec<_>>>()? {
+            let path = dir.join(entry.file_name());
+            match self.made.get(&path) {
+                _ if is_taken(&path) => {}
+                None => self.add(dir, entry.file_name().as_ref(), Part::Link(&entry.path()))?,
+                Some(Made::Directory(_)) if is_real_dir(&entry.path()) => self.fill(&path, &entry.path(), is_taken)?,
+                Some(_) => {}
+            }
+        }
+        Ok(())
     }
 
     /// Creates the directory `dir` with a link to each entry of `origin`.
     pub(super) fn mirror(&mut self, dir: &Path, origin: &Path) -> io::Result<()> {
-        fs::create_dir(dir)?;
+        self.create_dir(dir)?;
         self.made.insert(dir.to_owned(), Made::Directory(Some(origin.to_owned())));
         for entry in fs::read_dir(origin).into_iter().flatten().flatten() {
             self.add(dir, entry.file_name().as_ref(), Part::Link(&entry.path()))?;
@@ -121,6 +150,10 @@ impl Scaffold {
             Made::File(version) => *version == version_at(path),
         })
     }
+}
+
+fn is_real_dir(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|found| found.is_dir())
 }
 
 #[cfg(all(test, unix))]
