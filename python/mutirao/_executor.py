@@ -148,7 +148,8 @@ class Executor(concurrent.futures.Executor):
         solve_again: Whether the versions of `conda` or `software` are chosen again, although its file has not changed.
         input: Files and directories of which each call finds a copy, in a directory of its own.
         dataset: Those that calls only read. A relative path travels once to each worker; an absolute one stays.
-        output_dir: Gets the files that a call writes in its directory, before its future is done.
+        output_dir: Gets the files that a call writes in its directory, before its future is done. With `project`,
+            it names directories outside the project. Calls find those, and such inputs, at their own paths.
         trust: The neighbours whose results may hold any object, and so may run code in this program.
             A member of a circle is `"rui@physics"`, and `"@physics"` stands for all of them.
         to: The master, as `HOST:PORT`.
@@ -197,7 +198,7 @@ class Executor(concurrent.futures.Executor):
         solve_again: bool = False,
         input: Paths = (),
         dataset: Paths = (),
-        output_dir: str | os.PathLike[str] | None = None,
+        output_dir: Paths | None = None,
         trust: Iterable[str] = (),
         to: str | None = None,
         batch: str | None = None,
@@ -241,8 +242,9 @@ class Executor(concurrent.futures.Executor):
         environment = software if conda is None else conda
         if neighbours and local:
             raise ValueError("pass either neighbours=True or local=True, not both")
-        if project and output_dir is not None:
-            raise ValueError("pass either project= or output_dir=; a project gets files where calls write them")
+        outputs = [] if output_dir is None else _expanded(output_dir)
+        if len(outputs) > 1 and not project:
+            raise ValueError("without project=, output_dir= takes one directory")
         if solve_again and environment is None and not project:
             raise ValueError("solve_again=True needs conda= or software=")
         self._identities: Identities | None = None
@@ -284,7 +286,7 @@ class Executor(concurrent.futures.Executor):
         packages = listed(packages)
         needs = listed(needs)
         first_call = None if initializer is None else (initializer, initargs := tuple(initargs))
-        paths = _expanded(input), _expanded(dataset), None if output_dir is None else os.path.realpath(output_dir)
+        paths = _expanded(input), _expanded(dataset), os.path.realpath(outputs[0]) if outputs else None
         spellings = set() if environment is None else _environment.spellings_of(environment)
         self._children = self._nest(needs, packages, requirements, spellings, first_call)
         if self._children:
@@ -313,7 +315,7 @@ class Executor(concurrent.futures.Executor):
             may_leave_lab = bool(neighbours) and not inherit_env and not self._calls.is_local
             if project:
                 root = None if project is True else _expanded(project)[0]
-                merged = MergedFiles(self._calls.bridge, root, *paths[:2], checkpoint, update, may_leave_lab)
+                merged = MergedFiles(self._calls.bridge, root, *paths[:2], outputs, checkpoint, update, may_leave_lab)
                 self._calls.home.root = merged.root
                 if environment := environment or merged.software:
                     file = os.fspath(environment)

@@ -18,6 +18,7 @@ import shutil
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,7 @@ from mutirao import ClusterError
 from mutirao._cluster._bridge import Fields
 from mutirao._cluster._variables import listing_of
 from mutirao._code._privacy import HOW_TO_NAME
+from mutirao._worker._observer import unescaped
 from snakemake.benchmark import BenchmarkRecord, write_benchmark_records
 from snakemake.exceptions import WorkflowError
 from snakemake.executors import local
@@ -41,7 +43,6 @@ from ._repairs import Need, NeedsFiles, Repairs, is_specific
 from ._returned import Returned
 from ._software import RuleSoftware, UnusableSoftware, has_other_path
 from ._step import Misplaced, Placement, RuleRunsHere, RunsHere, Step
-from ._uses import unescaped
 from ._values import Values
 from ._workspace import lay_out, write_settings
 
@@ -333,6 +334,7 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
 
     def _run_elsewhere(self, job: Any, rule: _Rule, attempts: _Attempts, step: Step) -> None:
         attempts.has_written_in_place = bool(step.shared_outputs)
+        submitted = time.time_ns()
         answer = self._lab.run(job, step)
         attempts.jobs.append(answer["JOB_ID"])
         result = answer.get("RESULT") or {}
@@ -342,10 +344,14 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         directory = step.directory / "returned"
         returned = Returned(job, step, directory, self._lab.gather(answer, step, directory), answer["IS_TRUSTED"])
         attempts.starts += bool(returned.times)
+        for path in returned.edited if answer.get("ATTEMPT", 1) > 1 else ():
+            if returned.uses.changed_since(path, submitted):
+                text = f"mutirao: an attempt of job {answer['JOB_ID']} was interrupted, and may have changed {path} "
+                raise WorkflowError(f"{text}before the last one did. Check that file", rule=job.rule)
         try:
             self._accept(job, rule, step, answer, returned)
         except RunsHere as doubt:
-            if edited := returned.uses.edited_in_place():
+            if edited := returned.edited:
                 text = f"mutirao: job {answer['JOB_ID']} does not count, because {doubt}. It has already changed "
                 text += f"{edited[0]}, so it is not repeated; declare all its files, or list it in `localrules`"
                 raise WorkflowError(text, rule=job.rule) from None

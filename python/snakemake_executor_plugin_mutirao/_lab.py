@@ -25,13 +25,13 @@ from mutirao._cluster._bridge import Bridge, Fields
 from mutirao._software import _environment
 from mutirao._software._packages import PYTHON
 from mutirao._software._platforms import PLATFORM
+from mutirao._worker._observer import escaped
 
 from . import ExecutorSettings
 from ._library import library_for
 from ._resources import is_preemptible, stated_gpu_memory, stated_gpus, stated_memory
 from ._software import UnusableSoftware, in_words_of_snakemake, is_same, without_python
 from ._step import KIT, RuleRunsHere, RunsHere, Step
-from ._uses import escaped
 
 _DAY_MS = 86_400_000
 
@@ -261,7 +261,7 @@ class Lab:
             self._tell(job, f"waits while neighbours are idle; {how}")
 
     def gather(self, answer: Fields, step: Step, directory: Path) -> Fields:
-        """Downloads the job's files. The answer may have its `LINKS`, what was `OBSERVED`, and what it has `NEEDED`."""
+        """Downloads the job's files. The answer may have its `LINKS`, what was `OBSERVED`, `EDITED` and `NEEDED`."""
         request = {"TASK": "GATHER", "JOB_ID": answer["JOB_ID"], "RESULT": answer.get("RESULT"), "BASE": os.getcwd()}
         request.update(DISCARD=[step.tmpdir] if step.has_own_tmpdir else [], HAS_FAILED=answer["STATUS"] != "OK")
         return self._ask({**request, "PATH": str(directory.absolute())})

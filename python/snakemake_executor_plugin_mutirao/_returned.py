@@ -14,12 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from mutirao._cluster._bridge import Fields
+from mutirao._worker._observer import unescaped
 
 from ._content import may_contain
 from ._repairs import Need, NeedsFiles, is_specific
 from ._software import StartedProgram, private_programs
 from ._step import Misplaced, RuleRunsHere, RunsHere, Step, is_index, is_inside, is_within, stamp_of
-from ._uses import Uses, unescaped
+from ._uses import Uses
 
 _UNOBSERVED = "a worker cannot observe its files; pass --mutirao-trust-inputs if it declares them all"
 
@@ -64,6 +65,9 @@ class Returned:
         self._stems = tuple(os.path.splitext(path)[0] + "." for path in step.outputs | step.declared_inputs)
         self.uses = Uses(step, gathered.get("OBSERVED"))
         self._needed_outside = list(map(unescaped, gathered.get("NEEDED", ())))
+        # The files of this machine that it has appended to or edited, which a second attempt would do again.
+        own = set(map(os.path.realpath, step.shared_outputs))
+        self.edited = [path for path in map(unescaped, gathered.get("EDITED", ())) if not is_within(path, own)]
         # Only the report has the links that lead out of the job's directory.
         self._links = self.uses.links | {unescaped(at): unescaped(to) for at, to in gathered.get("LINKS", {}).items()}
 

@@ -9,20 +9,12 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from typing import Any, NamedTuple
-from urllib.parse import quote, unquote_to_bytes
 
 from mutirao._cluster._bridge import Fields
+from mutirao._worker._observer import unescaped
 
 from ._repairs import Need
 from ._step import KIT, Step, is_inside, is_within, stamp_of, unsent_entries
-
-
-def escaped(path: str) -> str:
-    return quote(os.fsencode(path), safe="/!\"#$&'()*+,:;<=>?@[\\]^`{|}")
-
-
-def unescaped(text: str) -> str:
-    return os.fsdecode(unquote_to_bytes(text))
 
 
 class Use(NamedTuple):
@@ -80,11 +72,10 @@ class Uses:
         self.links = {path: target for path, use in self._inside.items() if (target := _target_of(use.after))}
         self.special = {path for path, use in self._inside.items() if use.after == "special"}
 
-    def edited_in_place(self) -> list[str]:
-        """The files of this machine that it has appended to or edited, which a second attempt would do again."""
-        edited = (path for path, use in self._outside.items() if use.appended or use.read and use.written)
-        watched = (path for path in edited if self._is_watched(path))
-        return [path for path in watched if _is_users_file(self._outside[path].after, path)]
+    def changed_since(self, path: str, time_ns: int) -> bool:
+        """Whether the attempt has found this outside file with a later change."""
+        before = self._outside[path].before
+        return isinstance(before, dict) and before.get("stamp", [0])[-1] >= time_ns
 
     def needs_inside(self) -> Iterator[Need]:
         step = self._step

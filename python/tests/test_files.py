@@ -3,6 +3,7 @@
 import logging
 import os
 import shutil
+import sys
 import time
 from pathlib import Path
 
@@ -80,7 +81,7 @@ def test_calls_that_write_one_name_lose_nothing(cluster):
         assert "several calls append to 'log'" in str(pool.submit(add).exception())
 
 
-def test_a_call_may_do_without_a_credential_or_a_repository_but_not_without_another_file(cluster, caplog):
+def test_a_call_may_do_without_a_credential_or_a_repository_but_not_without_another_file(cluster):
     def work():
         Path("made").touch()
         return [os.path.exists(name) for name in (".git", ".env")]
@@ -92,8 +93,8 @@ def test_a_call_may_do_without_a_credential_or_a_repository_but_not_without_anot
         assert isinstance(pool.submit(lambda: work() and 1 / 0).exception(), ZeroDivisionError)
         assert "data" in str(pool.submit(lambda: work() and list(Path().glob("data/*"))).exception())
         assert "unsent.txt" in str(pool.submit(os.path.exists, "unsent.txt").exception())
-        assert "genomes/b" in str(pool.submit(os.system, "n=genomes; cat $n/b").exception())
-    assert Path("out/made").exists() and caplog.text.count("looked for '.env'") == 1
+        assert "genomes'" in str(pool.submit(os.system, "n=genomes; cat $n/b").exception())
+    assert Path("out/made").exists()
 
 
 @in_labs
@@ -147,6 +148,28 @@ def test_a_call_on_a_worker_without_the_directory_neither_misses_nor_leaves_a_fi
     assert Path("made").exists() and Path("../beside").exists()
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs the observer")
+@pytest.mark.parametrize("options", [{}, {"batch": "lost", "update": True}, {"plain": True}], ids=str)
+def test_a_call_whose_worker_was_lost_overwrites_again_but_never_appends_twice(nodes, options):
+    def work(name, mode):
+        with open(name, mode) as file:
+            file.write("line\n")
+        while not os.path.exists("open"):
+            time.sleep(0.02)
+
+    master = nodes.master("master")
+    worker = nodes.worker(master, "worker", "--slots=2")
+    with mutirao.Executor(to=master.address, **options) as pool:
+        appending, overwriting = pool.submit(work, "log", "a"), pool.submit(work, "result", "w")
+        until("both have written", lambda: all(Path(it).exists() and Path(it).read_text() for it in ("log", "result")))
+        worker.restart()
+        Path("open").touch()
+        assert "an earlier attempt was interrupted" in str(appending.exception())
+        assert "attempts=" in str(overwriting.exception()) if "plain" in options else overwriting.result() is None
+        assert Path("log").read_text() == "line\n"
+        pool.submit(work, "log", "a").result()
+
+
 def test_a_call_that_changes_a_dataset_fails(cluster, tmp_path):
     with mutirao.Executor(dataset=[tmp_path / "genomes"]) as pool, pytest.raises(mutirao.JobError, match="changed"):
         pool.submit(Path("genomes/b").write_text, "other").result()
@@ -170,6 +193,7 @@ LOOKS = """
         lambda: pathlib.Path("data/a.csv").resolve() and os.popen("d=data; cat $d/$(echo a).csv").read(),
         lambda: sqlite3.connect("genomes/b"),
         lambda: (pathlib.Path.home() / ".config" / "rate").read_text(),
+        lambda: (pathlib.Path.home() / ".gitconfig").read_text(),
         lambda: importlib.import_module("".join(["plug", "in"])),
     ]
     with mutirao.Executor() as pool:
@@ -187,10 +211,11 @@ def test_a_call_that_misses_a_file_of_the_caller_has_no_result_without_a_home(co
     monkeypatch.setenv("HOME", str(tmp_path))
     Path(".config").mkdir()
     Path(".config/rate").touch()
+    Path(".gitconfig").touch()
     Path("plugin.py").touch()
     Path("beside.py").write_text("import pathlib\nHAS_DATA = pathlib.Path(__file__).with_name('data').exists()")
     errors = printed_by(tmp_path, LOOKS)[0].splitlines()
-    assert len(errors) == 13
+    assert len(errors) == 14
     for error in errors:
         assert str(tmp_path) in error and "project=True" in error, errors.index(error)
     assert "left.bin', which would stay on its worker" in errors[-1]

@@ -271,7 +271,7 @@ def test_a_call_says_why_it_was_not_merged_or_has_missed_a_file(has_own_path, ru
     conflict, ignored, outside, absent = run(text)[0].splitlines()
     assert 'conflicting changes to "scripts/log"' in conflict and "--" not in conflict
     assert Path("scripts/log").read_text() == "d"
-    assert ".mutiraoignore" in ignored and "link to it" in outside and absent.startswith("[Errno 2]")
+    assert ".mutiraoignore" in ignored and "add input='../../beside'" in outside and absent.startswith("[Errno 2]")
 
 
 def test_an_update_reuses_calls_until_the_project_changes(has_own_path, run):
@@ -322,6 +322,53 @@ def test_a_call_leaves_no_result_outside_the_project(has_own_path, run):
     """
     stranded, cached = run(text)[0].splitlines()
     assert "results" in stranded and "project=True" not in stranded and cached == "None"
+
+
+def test_the_advice_for_paths_outside_the_project_works(has_own_path, run, tmp_path):
+    write({"../raw/a": "1", "../home/data/b": "2", "../home/.gitconfig": "3", "../home/results/old": "kept"})
+    text = f"""
+        import re
+        def fit(name):
+            paths = ["../../raw/a", Path.home() / "data/b", Path.home() / ".gitconfig"]
+            text = "".join(Path(path).read_text() for path in paths if os.path.exists(path))
+            (Path.home() / "results" / name).write_text(text)
+            return text
+        options = {{"batch": "outside-{has_own_path}", "update": True, "input": [], "output_dir": []}}
+        for _ in range(4):
+            with Pool(**options) as pool:
+                if not (error := pool.submit(fit, "first").exception()):
+                    break
+            name, path = re.search(r"; add (\\w+)='(.*)'", str(error)).groups()
+            options[name].append(path)
+        with Pool(**options) as pool:
+            print(*pool.map(fit, ["first", "second"]))
+            Path("../../raw/a").write_text("4")
+            print(pool.submit(fit, "third").result())
+            print(pool.submit(Path("../../raw/a").write_text, "lost").exception() is not None)
+    """
+    out, notes = run(text, HOME=str(tmp_path / "home"))
+    assert out == "123 123\n423\nTrue\n" and "reused 1 of 4" in notes, notes
+    saved = {path.name: path.read_text() for path in (tmp_path / "home/results").iterdir()}
+    assert saved == {"old": "kept", "first": "123", "second": "123", "third": "423"}
+    assert Path("../raw/a").read_text() == "4"
+
+
+def test_the_advice_for_a_temporary_directory_works(has_own_path, run):
+    text = """
+        import tempfile
+        def cache(directory):
+            os.makedirs(directory := os.path.expanduser(directory), exist_ok=True)
+            Path(directory, "fit").write_text("1")
+        with tempfile.TemporaryDirectory() as directory:
+            with Pool() as pool:
+                print(pool.submit(cache, directory).exception())
+                print(pool.submit(cache, "~/.cache/fit").exception())
+            with Pool(output_dir=directory) as pool:
+                print(pool.submit(cache, directory).exception() or os.listdir(directory))
+    """
+    advice, cached, saved = run(text)[0].splitlines()
+    assert "'~/.cache/fit'" in advice and "add input= or output_dir=" in advice and cached == "None"
+    assert saved == "['fit']" if has_own_path else "cannot show" in saved
 
 
 def test_with_one_worker_a_call_sees_the_changes_of_the_one_before_it(has_own_path, run):
@@ -432,9 +479,9 @@ def test_keywords_that_do_not_fit_a_project_are_refused(cluster, tmp_path, monke
     monkeypatch.chdir(tmp_path)
     for options, words in [
         ({"neighbours": True, "local": True}, "either"),
-        ({"project": True, "output_dir": "out"}, "either"),
+        ({"project": True, "output_dir": "out"}, "must be outside"),
+        ({"output_dir": ["a", "b"]}, "one directory"),
         ({"project": "/"}, "too broad"),
-        ({"project": True, "input": sys.executable}, "outside the project"),
     ]:
         with pytest.raises(ValueError, match=words):
             mutirao.Executor(**options)

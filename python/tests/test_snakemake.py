@@ -616,9 +616,13 @@ rule protect:
     assert os.readlink("link") == os.path.abspath("data/a")
 
 
-def test_an_edit_on_a_shared_disk_is_not_repeated(alone, tmp_path):
+@pytest.mark.parametrize("is_mentioned", [True, False])
+def test_an_edit_on_a_shared_disk_is_not_repeated(is_mentioned, alone, tmp_path):
     alone()
     write({tmp_path / "shared/log": "", "data/a": "1\n"})
-    command = f"d=dat; cat ${{{{d}}}}a/a > a || true; n=log; echo line >> {tmp_path}/shared/$n"
+    shared = f"{tmp_path}/shared"
+    if not is_mentioned:
+        shared = f"$(echo {shared.encode().hex()} | perl -lne 'print pack q(H*), $_')"
+    command = f"d=dat; cat ${{{{d}}}}a/a > a || true; n=log; echo line >> {shared}/$n"
     log = run(f'rule a:\n  output: "a"\n  shell: "{command}"', code=1)
     assert (tmp_path / "shared/log").read_text() == "line\n" and "is not repeated" in log

@@ -251,7 +251,7 @@ class Freshness:
         run = process.run
         now: str = self._once(self._stamp, kind, path)
         if kind == "missed":
-            # If the worker has another disk there, `_missing` judges the look again.
+            # If the worker has another disk there, the bridge judges the look again.
             above, mark = json.loads(stamp)
             is_shared = not names_a_server(above) and _disks.are_same(tuple(mark), self._once(_disks.mark_of, above))
             return now == MISSING or not is_shared

@@ -112,7 +112,7 @@ class Reads:
         if self._run != os.path.basename(run_directory):
             self._run = os.path.basename(run_directory)
             journal = os.path.join(run_directory, f"{os.urandom(8).hex()}.journal")
-            self._can_append = not _sandbox.IS_CONFINED and append(journal, [])
+            self._can_append = not _sandbox.IS_CONFINED and not self._place.follows_loss and append(journal, [])
             self._journal = journal if self._can_append else ""
             self._unwritten = list(self._known.values())
             self._written = 0

@@ -28,6 +28,7 @@ from .._files._project import MergedFiles
 from .._pickling._answers import Answer, unpack
 from .._pickling._shared import File
 from .._software import _packages, _versions
+from .._worker._workdir import is_within
 from . import _checkpoints, _results
 from ._advice import Advisor
 from ._bridge import Bridge, Fields
@@ -295,18 +296,18 @@ class Calls:
         If that is no use, it fails the call, or calls `keep` if the file is optional.
         """
         job = call.job and (call.plain_job or call.job)
-        lacks = report["lacks"]
+        lacks: _missing.Lack = report["lacks"]
         may_repeat = job.get("ATTEMPTS") != 1
 
         def without_home() -> None:
             call.without_home = None
-            if report.get("optional"):
+            if not lacks.is_certain and not isinstance(error, OSError):
                 keep()
-            elif report.get("is_inherited") and may_repeat and not call.has_own_process:
+            elif lacks.is_inherited and may_repeat and not call.has_own_process:
                 call.has_own_process = True
                 self._repeat(call, _missing.with_resident(job, key=secrets.token_hex(8), idle_ms=0))
             else:
-                self._finish(call, None, _missing.refusal(report, error, may_repeat, self.home.root))
+                self._finish(call, None, _missing.refusal(report, error, self.home.root))
 
         def check(state: Fields) -> None:
             if call.key == key and _has_no_worker(state) and state.get("CAUSE") != "FAILS_HERE":
@@ -316,11 +317,14 @@ class Calls:
         if not job:
             return
         self.home.retire_process_of(job)
-        if call.without_home or lacks.is_input or not may_repeat:
+        job = _missing.after_loss(job) if report.get("follows_loss") else job
+        # No worker has more in the directory of a call than what it is sent.
+        is_unsent = self.files and self.files.has_directory and is_within(lacks.path, self.home.root or self.files.base)
+        if call.without_home or is_unsent and lacks.kind != "module" and "absolute" not in report or not may_repeat:
             return without_home()
         call.without_home = without_home
         call.lack = report
-        self._repeat(call, _missing.bound_for_home(job, "" if "is_left" in report else lacks.path))
+        self._repeat(call, _missing.bound_for_home(job, "" if lacks.kind == "output" else lacks.path))
         key = call.key
         self.bridge.send({"TASK": "RESULT", "KEY": key}, check)
 
@@ -366,7 +370,17 @@ class Calls:
         except BaseException as unreadable:
             value, error = None, unreadable
         self.home.tell_of_denial(job)
-        report = _missing.after_error(job.get("report") or _missing.report_of_denial(job), error)
+        report = job.get("report") or _missing.report_of_denial(job)
+        directory = call.job.get("PARAMS", {}).get("resident", {}).get("caller_dir", "")
+        directory = self.files.base if self.files and report.get("is_relocated") else directory
+        judged = functools.partial(self._judged, call, job, value, error)
+        self.home.judge(self.bridge, report, directory, error is not None, judged)
+
+    def _judged(self, call: Call, job: Fields, value: Any, error: BaseException | None, report: Fields) -> None:
+        if "problem" in report:
+            return self._finish(call, None, error or report["problem"])
+        if self.files and not self.home.root:
+            report = _missing.with_absolute(report, self.files.declares)
         keep = functools.partial(self._deliver, call, job, report, value, error)
         go_home = functools.partial(self._go_home, call, report, error, keep)
         if isinstance(self.files, MergedFiles) and (path := _missing.absolute_in(report, self.files.root)):
@@ -399,7 +413,6 @@ class Calls:
             return
         if error is not None and "STATUS" in job:
             self.variables.tell_of_withheld()
-        self.home.tell_of_optional(report.get("optional", []))
         saved = functools.partial(self._saved, call, value, error)
         has_files = "STATUS" in job and call.key in self._open
         if isinstance(self.files, MergedFiles):
@@ -499,8 +512,7 @@ class Calls:
     def _outcome(self, job: Fields, answer: Answer) -> tuple[Any, BaseException | None]:
         """Loads a result. If it needs a package that this program lacks, it tries again with the workers' wheels."""
         if answer.place:
-            declares = self.files.declares if self.files and not self.home.root else None
-            job["report"] = self.home.read(answer.place, declares)
+            job["report"] = self.home.read(answer.place)
         if differences := _versions.differences(job, answer.versions):
             self._name_worker(job, differences)
         try:

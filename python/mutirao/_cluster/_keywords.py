@@ -31,5 +31,6 @@ def with_keywords(message: str, is_for_client: bool = False) -> str:
 
     if not is_for_client:
         message = re.sub(r"add `--exclude [^`]*`, or ", "", message)
+        message = re.sub(r"run (it|the job) again with `mutirao job retry`", "submit the call again", message)
         message = message.replace("--dataset or --exclude", "--dataset, or list it in .mutiraoignore")
     return _OPTION.sub(keyword, message)

@@ -119,6 +119,8 @@ def _send(calls: Calls, waiting: list[tuple[Call, Fields]], uploaded: Future[Fie
         params = job["PARAMS"]
         for name, datasets in answer.get("PARAMS", {}).items():
             params[name] = params[name] + datasets if name in params else datasets
+        if places := answer.get("PLACES"):
+            params["terminal"]["places"] = places
         if isinstance(project := calls.files, MergedFiles):
             job = _own_path.in_project(job, project.base, call.names_root)
             if call.names_root and calls.has_own_path is False:

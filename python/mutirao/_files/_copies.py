@@ -10,12 +10,13 @@ import functools
 import os
 import re
 import sys
+from typing import NamedTuple
 
 from .._cache._journal import hash_of, names_in, version_of
 from .._code import _sources
 from .._worker import _sandbox, _tracing
 from .._worker._observer import Use
-from .._worker._workdir import Look, is_within
+from .._worker._workdir import is_within
 from . import _contents, _disks
 from ._root import root_of
 
@@ -24,6 +25,14 @@ _OF_TOOLS = re.compile(r"\..*|__pycache__|.*\.ipynb|.*~|#.*#|mutirao-(calls|loca
 
 # Larger files, in bytes, are compared only by their size.
 _MAX_COMPARED = 1 << 30
+
+
+class Look(NamedTuple):
+    """What was read in the copy, or listed with this pattern."""
+
+    path: str
+    fingerprint: str
+    pattern: str | None
 
 
 def fingerprint_of(path: str, pattern: str | None) -> str:
@@ -60,6 +69,9 @@ class Copy:
         self._globbed: set[str] = set()
         _tracing.install(self._observe, with_all_reads=True)
 
+    def has(self, path: str) -> bool:
+        return is_within(path, self._root)
+
     def _observe(self, action: _tracing.Action, path: str, has_worked: bool) -> None:
         if not has_worked or action not in ("read", "name", "write", "list", "match"):
             return
@@ -72,7 +84,7 @@ class Copy:
         if action == "write":
             self._written.update((path, os.path.dirname(path)))
         elif is_of_copy and path not in self._written and "__pycache__" not in path:
-            look = Look(path, fingerprint=fingerprint_of(path, pattern), pattern=pattern)
+            look = Look(path, fingerprint_of(path, pattern), pattern)
             if look.fingerprint and look not in self._known:
                 self._known.add(look)
                 self._unreported.append(look)

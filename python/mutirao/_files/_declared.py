@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from .._cluster._calls import Call
 
 # Up to so many files are looked at for each call. More are looked at for a tenth of the time while calls are open.
-_FEW = 200
+FEW = 200
 
 # How long a call waits for changed files to be sent, in seconds. A callback may keep the answer from being read.
 WAIT = 5
@@ -126,7 +126,7 @@ class Files:
 
     def refresh(self, calls: dict[str, Call]) -> bool:
         """Sends the files again if they have changed, and returns whether it has. `calls` are the open ones."""
-        if len(calls) > 1 and len(self._stamps) > _FEW and time.monotonic() < self._due:
+        if len(calls) > 1 and len(self._stamps) > FEW and time.monotonic() < self._due:
             return False
         stamps = self._look()
         if stamps == self._stamps and not self._has_failed():

@@ -1,7 +1,8 @@
-"""Judges what `_workdir` reports. A call that has missed something of this program runs again at *home*, which is on an
-own worker that shares the program's directory.
+"""Has the bridge judge what `_workdir` reports, and words the verdict. A call that has missed something of this program
+runs again at *home*, which is on an own worker that shares the program's directory.
 
-A report may come from a neighbour, so its paths are only tested, and its modules are never imported.
+The bridge knows nothing of imports and of `_copies`, so those are compared here. A report may come from a neighbour, so
+its paths are only tested, and its modules are never imported.
 """
 
 from __future__ import annotations
@@ -16,22 +17,42 @@ import sys
 import tempfile
 from collections.abc import Callable, Collection, Hashable, Iterable
 from importlib.machinery import all_suffixes
+from pathlib import PurePath
+from typing import NamedTuple
 
-from .._cluster._bridge import Fields
+from .._cluster._bridge import Bridge, Fields
 from .._code import _sources
 from .._console import note
 from .._errors import JobError, RemoteError, name_of, remote_error
-from .._worker._workdir import Look, count_entries, is_within, names_a_server
-from . import _disks, _kinds, _root
-from ._copies import fingerprint_of
-
-# The most files that one executor names as missed.
-_MAX_WARNINGS = 20
+from .._worker._observer import escaped, unescaped
+from .._worker._workdir import is_within, names_a_server
+from . import _disks, _root
+from ._copies import Look, fingerprint_of
 
 HOW_TO_APPEND = (
     "calls can append to one file only on a disk that their workers share, so use its absolute path there, a database "
     "server, or a file for each call"
 )
+
+# The most paths that are remembered as harmless.
+_MAX_HARMLESS = 100_000
+
+# The master does not count the time for which a new job waits, so a lost attempt gets this age.
+_LOST_AGE_MS = 365 * 24 * 3600 * 1000
+
+
+class Lack(NamedTuple):
+    """A path of this program that a call has needed."""
+
+    path: str
+    # "input", "output", "module", or "copy" if the worker has another version.
+    kind: str
+    # Whether an earlier call of the same process has looked for it.
+    is_inherited: bool = False
+    # Whether it counts even if it cannot explain the call's exception.
+    is_certain: bool = True
+    # The keyword argument that supplies it in a project, if there is one.
+    keyword: str = ""
 
 
 class Home:
@@ -44,70 +65,67 @@ class Home:
         self.kinds: set[Hashable] = set()
         # With `project=`, the root of the project.
         self.root = ""
+        # The files that were missing here too when a call looked for them. They do not count for later calls.
         self._harmless: set[str] = set()
         self._last_harmless = b""
         self._left: dict[str, None] = {}
         self._has_told = False
-        self._warned: set[str] = set()
         self._has_told_of_lack = False
         self._has_told_of_denial = False
 
-    def read(self, report: bytes, declares: Callable[[str], bool] | None = None) -> Fields:
-        """Returns `lacks`, a `Look` that would have succeeded here, with `is_inherited` if an earlier call made it.
+    def read(self, report: bytes) -> Fields:
+        """Returns what `judge` takes. It raises any exception if the report is not valid.
 
-        With `is_left`, it is a file that the call has left on its worker. `optional` has all such looks if the call may
-        do without them. It also returns the files `appended`, or only `is_away` if the worker has refused the call.
-        `absolute` is the path of one of the call's own files that has not led to its copy; `declares` recognises those.
-        `is_relocated` says that such paths have worked.
+        It has the files that the call has `appended` to, or only `is_away` if the worker has refused the call.
+        `absolute` is the path of one of the call's own files that has not led to its copy, and `is_relocated` says that
+        such paths work. `follows_loss` says that an earlier attempt was lost.
         """
         if report == self._last_harmless:
             return {}
         fields: Fields = json.loads(report)
-        if "is_away" in fields:
-            return {"is_away": True}
-        known: Fields = {"appended": list(map(str, fields.get("appended", ())))}
-        known.update({name: fields[name] for name in ("absolute", "is_relocated") if name in fields})
-        if declares and "is_relocated" not in fields:
-            used = (Look(*look) for name in ("looks", "written", "earlier") for look in fields.get(name, ()))
-            for look in used:
-                if not look.is_input and declares(os.path.normpath(look.path)) and (found := find(look)):
-                    optional = [found] if _may_be_missing(found) else []
-                    return {**known, "absolute": found.path, "lacks": found, "optional": optional}
-        looks = [(Look(*look), False) for look in fields.get("looks", ())]
-        earlier = (Look(*look) for look in fields["earlier"])
-        looks += [(look, True) for look in earlier if look.fingerprint or look.path not in self._harmless]
-        missed: list[Fields] = []
-        for look, is_inherited in looks:
-            if found := find(look):
-                missed.append({"lacks": found, "is_inherited": is_inherited})
-                if not _may_be_missing(found):
-                    return {**known, **missed[-1]}
-            elif look.fingerprint and not names_a_server(look.path) and not fingerprint_of(look.path, look.pattern):
-                self._warn("copy", f"calls have used {some_of([look.path])}, whose content only their worker has")
-            elif not look.fingerprint and len(self._harmless) < 100_000:
-                self._harmless.add(look.path)
-        # Stored answers of releases up to 0.7.0 have only paths.
-        for look in (Look(*look) for look in fields.get("left", ()) if isinstance(look, list)):
-            if left := _stranded(look):
-                return {**known, "lacks": left, "is_left": True}
-        optional = [entry["lacks"] for entry in missed]
-        # Another worker may do better.
-        lacks = next((entry for entry in missed if not entry["lacks"].is_input and _is_data(entry["lacks"].path)), {})
+        names = "is_away", "absolute", "is_relocated", "follows_loss"
+        known = {name: fields[name] for name in names if name in fields}
+        known["appended"] = list(map(str, fields.get("appended", ())))
+        # Stored answers of releases up to 0.7.0 have a list.
+        parts = [part if isinstance(part := fields.get(name), dict) else {} for name in ("own", "earlier")]
+        known["observed"] = [_observed_in(part) for part in parts]
+        for part, is_inherited in zip(parts, (False, True)):
+            if lack := _lack_of_python(part):
+                return {**known, "lacks": lack._replace(is_inherited=is_inherited)}
+        for side in ("inside", "outside"):
+            earlier = known["observed"][1]
+            earlier[side] = {path: used for path, used in earlier[side].items() if path not in self._harmless}
         # The caller may yet edit a file of which the worker has a copy.
-        if "looks" not in fields and not missed and not any(look.fingerprint for look, _ in looks):
+        if fields.keys() == {"earlier"} and not parts[1].get("copies") and not _paths_in(known["observed"]):
             self._last_harmless = report
-        return {**known, **lacks, "optional": optional}
+        return known
 
-    def tell_of_optional(self, looks: list[Look]) -> None:
-        """Call it when the result of a call is kept that has missed these files."""
-        for look in looks:
-            if _is_data(look.path):
-                self._warn(look.path, f"a call looked for {some_of([look.path])}, and ran without it")
+    def judge(
+        self, bridge: Bridge, report: Fields, directory: str, has_failed: bool, then: Callable[[Fields], None]
+    ) -> None:
+        """Calls `then` with the report, plus the `Lack` that it shows as `lacks`, or the `problem` that hides it.
 
-    def _warn(self, subject: str, text: str) -> None:
-        if subject not in self._warned and len(self._warned) < _MAX_WARNINGS:
-            self._warned.add(subject)
-            note(text if len(self._warned) < _MAX_WARNINGS else f"{text}. Further files are not named")
+        `directory` is the one for which that of the call stands, unless it has the project.
+        """
+        paths = _paths_in(report.get("observed", ()))
+        if not paths or "lacks" in report:
+            return then(report)
+
+        def finish(answer: Fields) -> None:
+            if "ERROR" in answer:
+                return then({"problem": JobError(f"cannot check which files the call has used: {answer['DETAIL']}")})
+            if "PATH" in answer:
+                return then({**report, "lacks": _lack_in(answer, report["observed"][answer["REPORT"]])})
+            self._harmless.update(paths if len(self._harmless) < _MAX_HARMLESS else ())
+            then(report)
+
+        # Version control and the script only describe the run.
+        above = [directory, *map(str, PurePath(directory).parents)]
+        optional = [os.path.join(place, name) for place in above for name in (".git", ".hg", ".svn")]
+        optional += filter(None, [getattr(sys.modules["__main__"], "__file__", None)])
+        request = {"TASK": "JUDGE", "ROOT": escaped(self.root or directory), "IS_PROJECT": bool(self.root)}
+        request.update(BASE=escaped(directory), OPTIONAL=[escaped(os.path.abspath(path)) for path in optional])
+        bridge.send({**request, "HAS_FAILED": has_failed, "REPORTS": report["observed"]}, finish)
 
     def retire_process_of(self, job: Fields) -> None:
         """Keeps new calls from it, because it may have cached what it has made without a file."""
@@ -119,7 +137,7 @@ class Home:
         if not self._has_told_of_lack:
             self._has_told_of_lack = True
             lacks = report["lacks"]
-            how = "would keep" if "is_left" in report else "have another version of" if lacks.fingerprint else "lack"
+            how = {"output": "would keep", "copy": "have another version of"}.get(lacks.kind, "lack")
             why = f"others {how} {lacks.path!r}"
             note(f"only workers that share your directory run these calls, because {why}; {_remedy(report, self.root)}")
 
@@ -141,55 +159,77 @@ class Home:
             note(f"calls wrote {some_of(left)}; pass output_dir= or project=True to get such files")
 
 
-def _stranded(look: Look) -> Look | None:
-    """The look with its path on this machine, if the file that a call has written there is a result that we lack."""
-    path = os.path.normpath(os.path.expanduser(look.path))
-    if names_a_server(path):
-        return look
-    entry = _kinds.temporary_entry(path)
-    if (entry and not os.path.isdir(entry)) or _is_shared(look, path):
-        return None
-    return None if _kinds.kind_of(path) in (*_kinds.OF_PROGRAMS, "Cache") else look._replace(path=path)
+def _observed_in(part: Fields) -> Fields:
+    """The report for the bridge. A worker without an observer has marks in place of the ids of directories."""
+
+    def counts(name: str) -> bool:
+        above, mark = part.get("marks", {}).get(name, ("", ()))
+        if names_a_server(path := unescaped(name)):
+            return False
+        if not mark or not is_within(path, above):
+            return True
+        with contextlib.suppress(OSError, ValueError):
+            # The call may have made the directory on a network disk.
+            _disks.current_stat(above)
+        return not _disks.are_same(tuple(mark), _disks.mark_of(above))
+
+    observed = part.get("observed", {})
+    outside = {name: used for name, used in observed.get("outside", {}).items() if counts(name)}
+    return {**observed, "inside": dict(observed.get("inside", {})), "outside": outside}
 
 
-def _is_shared(look: Look, path: str) -> bool:
-    above, mark = look.above or ("", ())
-    if not mark or not is_within(path, above):
-        return False
-    with contextlib.suppress(OSError, ValueError):
-        # The call may have made the directory on a network disk.
-        _disks.current_stat(above)
-    return _disks.are_same(tuple(mark), _disks.mark_of(above))
+def _paths_in(observed: Iterable[Fields]) -> list[str]:
+    return [path for part in observed for side in ("inside", "outside") for path in part.get(side, ())]
+
+
+def _lack_of_python(part: Fields) -> Lack | None:
+    for path in (path for name in part.get("modules", ()) for path in _paths_of_module(name)):
+        if os.path.exists(path) and not _sources.is_installed(path):
+            return Lack(path, "module")
+    for path, theirs, pattern in map(Look._make, part.get("copies", ())):
+        with contextlib.suppress(OSError, ValueError):
+            if not names_a_server(path) and fingerprint_of(path, pattern) not in ("", theirs):
+                return Lack(path, "copy")
+    return None
+
+
+def _lack_in(answer: Fields, observed: Fields) -> Lack:
+    """`answer`: that of the bridge about this report."""
+    path = unescaped(answer["PATH"]).removeprefix("\\\\?\\")
+    files = (name for name, used in observed["outside"].items() if isinstance(used.get("after"), dict))
+    is_file = os.path.basename(answer["PATH"]) in map(os.path.basename, files)
+    name = {"output": "" if is_file else "output_dir"}.get(answer["OPTION"], answer["OPTION"])
+    keyword = f"{name}={unescaped(answer['TYPED'])!r}" if name else ""
+    return Lack(path, "output" if answer["IS_OUTPUT"] else "input", answer["REPORT"] > 0, answer["IS_CERTAIN"], keyword)
 
 
 def _remedy(report: Fields, root: str) -> str:
     """`root`: that of the project, if calls have it."""
-    look: Look = report["lacks"]
-    path = look.path
-    pass_project = "" if root else "pass project=True, and "
-    is_inside = _root.name_in(root or _root.root_of(os.getcwd()), path) is not None
-    is_appended = not look.is_input and path in map(os.path.normpath, report.get("appended", ()))
-    if is_appended and not (is_inside and "is_left" in report):
+    lack: Lack = report["lacks"]
+    add = "add" if root else "pass project=True and"
+    is_inside = _root.name_in(root or _root.root_of(os.getcwd()), lack.path) is not None
+    if not is_inside and any(is_within(path, lack.path) for path in report.get("appended", ())):
         return HOW_TO_APPEND
     if "absolute" in report:
         return "calls have it, but no worker can show it at its absolute path, so use a relative one"
-    if not is_inside and _is_of_mkdtemp(path):
+    if is_inside and root:
+        return (
+            "it was not sent, because it is an environment, is listed in .mutiraoignore, or was written after the call "
+            "was submitted"
+        )
+    if is_inside:
+        others = {"output": "", "module": ", or import it in your function"}
+        return f"pass project=True{others.get(lack.kind, ', or send it with input= or dataset=')}"
+    if _is_of_mkdtemp(lack.path):
         return (
             "workers do not have your temporary directories. For a cache, pass a name such as '~/.cache/fit', which "
-            f"each worker has for itself. For files that you need, {pass_project}use a relative path in the project"
+            f"each worker has for itself. For files that you need, {add} input= or output_dir= with that directory"
         )
-    if "is_left" in report or (os.path.isdir(path) and not count_entries(path)):
-        is_enough = is_inside and not root
-        return "pass project=True" if is_enough else f"{pass_project}write to a relative path in the project"
-    if not is_inside:
-        return f"{pass_project}link to it from the project and use the link's relative path"
-    if not root:
-        other = "import it in your function" if look.is_module else "send it with input= or dataset="
-        return f"pass project=True, or {other}"
-    return (
-        "it was not sent, because it is an environment, is listed in .mutiraoignore, or was written after the call was "
-        "submitted"
-    )
+    if lack.keyword:
+        return f"{add} {lack.keyword}"
+    if lack.kind == "output":
+        return f"write it into a directory of its own, and {add} output_dir= with that"
+    return f"{add} input= with the files that it needs"
 
 
 def _is_of_mkdtemp(path: str) -> bool:
@@ -207,17 +247,12 @@ def absolute_in(report: Fields, root: str) -> str | None:
     return str(lacks.path) if lacks and is_denied else report.get("absolute")
 
 
-def _is_data(path: str) -> bool:
-    """Version control and the script only describe the run, and a program fills its cache itself."""
-    script = os.path.abspath(getattr(sys.modules["__main__"], "__file__", None) or "")
-    return path != script and {".git", ".hg", ".svn"}.isdisjoint(path.split(os.sep)) and _kinds.kind_of(path) != "Cache"
-
-
-def _may_be_missing(look: Look) -> bool:
-    """Whether a call that has returned without this file keeps its result, if it cannot get the file."""
-    kind = _kinds.kind_of(look.path)
-    is_of_tool = kind == "Settings" and os.path.basename(look.path) != "matplotlibrc"
-    return is_of_tool or kind in _kinds.OPTIONAL or (look.is_optional and not _is_data(look.path))
+def with_absolute(report: Fields, declares: Callable[[str], bool]) -> Fields:
+    """Adds `absolute` if a call has a lack, and has used a declared file by such a path."""
+    if "lacks" not in report or report.get("is_relocated"):
+        return report
+    used = (unescaped(path) for part in report["observed"] for path in part["outside"])
+    return next(({**report, "absolute": path} for path in used if declares(os.path.normpath(path))), report)
 
 
 def some_of(paths: Collection[str]) -> str:
@@ -228,51 +263,14 @@ def some_of(paths: Collection[str]) -> str:
     return ", ".join(map(repr, names)) + (f" and {len(paths) - 20} more" if len(paths) > 20 else "")
 
 
-def after_error(report: Fields, error: BaseException | None) -> Fields:
-    """An exception may show that a file in the result of `Home.read` was not optional after all."""
-    if error and "is_left" in report:
-        return {}
-    if not error or not report.get("optional"):
-        return report
-    lacks = max(reversed(report["optional"]), key=lambda look: _is_data(look.path))
-    if isinstance(error, OSError):
-        return {**{name: report[name] for name in report.keys() & {"absolute"}}, "lacks": lacks}
-    return report if lacks.is_input else {"lacks": lacks, **report}
-
-
 def report_of_denial(job: Fields) -> Fields:
     """A confined worker drops the answer of a call that was denied a file, and names that file."""
     result = job.get("RESULT")
     path = result.get("DENIED") if isinstance(result, dict) else None
-    found = find(Look(path)) if isinstance(path, str) else None
-    return {"lacks": found, "is_denial": True} if found else {}
-
-
-def find(look: Look) -> Look | None:
-    """The look with its path on this machine, if it would have found more here."""
-    paths = _paths_of_module(look.path) if look.is_module else [os.path.normpath(os.path.expanduser(look.path))]
-    with contextlib.suppress(OSError, ValueError):
-        for path in paths:
-            if names_a_server(path) or not os.path.exists(path) or _sources.is_installed(path):
-                continue
-            if look.fingerprint:
-                return look if fingerprint_of(path, look.pattern) not in ("", look.fingerprint) else None
-            if look.entries is None and _has_no_settings(path):
-                continue
-            # On a shared disk, the file was made after the look.
-            if _is_shared(look, path) or _kinds.kind_of(path) in _kinds.OF_PROGRAMS:
-                continue
-            if look.entries is None or count_entries(path) > look.entries:
-                return look._replace(path=path)
-    return None
-
-
-def _has_no_settings(path: str) -> bool:
-    """Libraries look for their hidden directory in order to create it. That matters only if ours has content."""
-    home = os.path.expanduser("~")
-    if not path.startswith(os.path.join(home, ".")) or not os.path.isdir(path):
-        return False
-    return os.path.relpath(path, home) in (".cache", ".config", ".local", ".local/share") or not os.listdir(path)
+    if not isinstance(path, str):
+        return {}
+    observed = _observed_in({"observed": {"outside": {escaped(path): {"before": "denied", "read": True}}}})
+    return {"observed": [observed], "is_denial": True}
 
 
 def _paths_of_module(name: str) -> list[str]:
@@ -298,20 +296,20 @@ def with_resident(job: Fields, **members: object) -> Fields:
     return {**job, "PARAMS": {**job["PARAMS"], "resident": {**job["PARAMS"]["resident"], **members}}}
 
 
-def refusal(report: Fields, error: BaseException | None, may_repeat: bool, root: str) -> BaseException:
+def after_loss(job: Fields) -> Fields:
+    """The same job, which must not repeat an edit that an attempt of an earlier job may have made."""
+    lost = {"age_ms": _LOST_AGE_MS, "may_repeat": job.get("ATTEMPTS", 1) > 1}
+    return {**job, "PARAMS": {**job["PARAMS"], "lost_attempt": lost}}
+
+
+def refusal(report: Fields, error: BaseException | None, root: str) -> BaseException:
     """The exception of a call that cannot go home. `except` still catches an `OSError` or `ImportError` of its own."""
-    lacks: Look = report["lacks"]
-    why = "no worker that shares your directory can run it" if may_repeat else "attempts=1 forbids a second run"
-    if lacks.is_input:
-        why = "with input=, dataset= or output_dir= it runs in a directory that has only its inputs"
+    lacks: Lack = report["lacks"]
     how = _remedy(report, root)
-    text = f"the call could not find {lacks.path!r}, and {why}; {how}"
-    if root and lacks.is_input:
-        text = f"the call could not find {lacks.path!r}; {how}"
-    if lacks.fingerprint:
-        text = f"the worker's copy of {lacks.path!r} differs from yours, and {why}; update it, or {how}"
-    if "is_left" in report:
-        text = f"the call has written {lacks.path!r}, which would stay on its worker; {how}"
+    text = {
+        "copy": f"the worker's copy of {lacks.path!r} differs from yours; update it, or {how}",
+        "output": f"the call writes to {lacks.path!r}, which would stay on its worker; {how}",
+    }.get(lacks.kind, f"the call could not find {lacks.path!r}; {how}")
     if isinstance(error, (OSError, ImportError)):
         name = error.name if isinstance(error, RemoteError) else name_of(type(error))
         refused: BaseException = remote_error(str(name), text)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import concurrent.futures
 import contextlib
 import functools
+import itertools
 import math
 import os
 import sys
@@ -27,7 +28,7 @@ from .._console import note
 from .._errors import ClusterError, JobError
 from . import _root
 from ._changes import Changes
-from ._declared import WAIT, Files, attached_to
+from ._declared import FEW, WAIT, Files, attached_to
 
 if TYPE_CHECKING:
     from .._cluster._calls import Call
@@ -49,6 +50,7 @@ class MergedFiles(Files):
         root: str | None,
         inputs: list[str],
         datasets: list[str],
+        outputs: list[str],
         checkpoint: list[str],
         update: bool,
         may_leave_lab: bool,
@@ -57,13 +59,20 @@ class MergedFiles(Files):
         for path in (*inputs, *datasets):
             os.stat(path)
         self.base = os.getcwd()
-        request = {"BASE": self.base, "ROOT": root, "INPUT": inputs, "DATASET": datasets, "UPDATE": update}
+        request: Fields = {"BASE": self.base, "ROOT": root, "INPUT": inputs, "DATASET": datasets, "OUTPUT": outputs}
+        request["UPDATE"] = update
         found = bridge.ask({"TASK": "PROJECT", "EXCLUDED": [*checkpoint, *_redirected()], **request}).result()
         if found.get("ERROR") == "FAILED":
             raise ValueError(f"project=: {with_keywords(found['DETAIL'])}")
         if "ERROR" in found:
             raise ClusterError(f"the project cannot be read: {found['DETAIL']}")
         self.root: str = found["ROOT"].removeprefix("\\\\?\\")
+        if any(self._has(path) for path in outputs):
+            raise ValueError(
+                "with project=, output_dir= must be outside it; a project gets files where calls write them"
+            )
+        for path in outputs:
+            os.makedirs(path, exist_ok=True)
         is_environment = any(os.path.exists(os.path.join(sys.prefix, name)) for name in ("pyvenv.cfg", "conda-meta"))
         self.software: str | None = sys.prefix if is_environment else found["SOFTWARE"]
         self.output_dir = None
@@ -72,8 +81,10 @@ class MergedFiles(Files):
         self._checkpoint = checkpoint
         self._may_leave_lab = may_leave_lab
         self._warnings = _checkpoints.Warnings()
-        # The datasets that are read in place.
+        # The files that `_changes` does not watch: those outside the project, and the datasets that are read in place.
         self._paths = [os.path.abspath(it) for it in datasets if os.path.isabs(it) or not self._has(it)]
+        self._paths += (os.path.abspath(it) for it in inputs if not self._has(it))
+        self._due = 0.0
         self._changes = Changes(self.root)
         self._settings: Fields = {}
         # The snapshots that the bridge has, and the one whose names `_changes` has.
@@ -118,7 +129,8 @@ class MergedFiles(Files):
 
     def sent_paths(self) -> Iterable[str]:
         self._follow_upload()
-        return (os.path.join(self.root, os.fsdecode(name.encode("latin-1"))) for name in self._names)
+        inside = (os.path.join(self.root, os.fsdecode(name.encode("latin-1"))) for name in self._names)
+        return itertools.chain(inside, super().sent_paths())
 
     def refresh(self, calls: dict[str, Call]) -> bool:
         if not self._has(os.curdir):
@@ -139,7 +151,8 @@ class MergedFiles(Files):
         """Begins to send a snapshot if anything has changed, and returns whether it has. `calls` are the open ones."""
         self._follow_upload()
         is_stale = self._has_merged or self._changes.has_any(is_first)
-        if not is_stale and not self._has_failed() and (not is_first or self._look() == self._stamps):
+        may_look = is_first or len(self._stamps) <= FEW or time.monotonic() >= self._due
+        if not is_stale and not self._has_failed() and (not may_look or self._look() == self._stamps):
             return False
         self._send_snapshot(list(calls.values()))
         return True

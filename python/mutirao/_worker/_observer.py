@@ -10,7 +10,7 @@ import os
 import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
-from urllib.parse import unquote_to_bytes
+from urllib.parse import quote, unquote_to_bytes
 
 if sys.platform != "win32":
     import resource
@@ -32,6 +32,8 @@ class Use(NamedTuple):
     # The digest of a directory's names if it was listed, and that of its modules if it was searched for an import.
     names: int | None = None
     modules: int | None = None
+    # Whether the path was missing, and a write below it has failed.
+    is_destination: bool = False
 
     @property
     def is_input(self) -> bool:
@@ -42,6 +44,15 @@ class Use(NamedTuple):
         """Opening a file for writing need not change it, as with SQLite."""
         return (self.is_written or self.is_appended) and self.after != self.before
 
+    def fields(self) -> dict[str, Any]:
+        """As in a report, without the search for modules."""
+        flags = {"read": self.is_read, "tested": self.is_tested, "destination": self.is_destination}
+        flags.update(appended=self.is_appended and self.is_changed, written=self.is_written and self.is_changed)
+        fields: dict[str, Any] = {name: True for name, is_set in flags.items() if is_set}
+        versions = {"before": self.before != MISSING and self.before, "after": self.is_changed and self.after}
+        fields.update({name: _value_of(version) for name, version in versions.items() if version})
+        return fields if self.names is None else {**fields, "names": self.names}
+
 
 class Observer:
     def __init__(self, ask: Callable[[], bytes]) -> None:
@@ -51,6 +62,8 @@ class Observer:
         self.sees_all = sys.platform == "linux" and "U" in os.environ.get("RESIDENT_FRAMES", "")
         # What a call has tried that does not work under the observer.
         self.obstacle = ""
+        # Those of the last report.
+        self.surroundings: dict[str, Any] = {}
         self._can_tell_idle = False
         self._has_begun = False
         self._is_stale = True
@@ -99,6 +112,7 @@ class Observer:
             return []
         self.sees_all &= not findings["INCOMPLETE"]
         self.obstacle = findings["OBSTACLE"] or ""
+        self.surroundings = findings["SURROUNDINGS"]
         parts = (findings["ROOT"], findings["INSIDE"]), (os.sep, findings["OUTSIDE"])
         return [_use_of(start, name, fields) for start, uses in parts for name, fields in uses.items()]
 
@@ -112,19 +126,31 @@ def _waits() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw if sys.platform != "win32" else 0
 
 
-def _unescaped(text: str) -> str:
+def escaped(path: str) -> str:
+    """As in a report."""
+    return quote(os.fsencode(path), safe="/!\"#$&'()*+,:;<=>?@[\\]^`{|}")
+
+
+def unescaped(text: str) -> str:
     return os.fsdecode(unquote_to_bytes(text))
 
 
 def _version_in(value: Any) -> str:
     if isinstance(value, str):
         return value
-    return link_to(_unescaped(value["link"])) if "link" in value else " ".join(map(str, *value.values()))
+    return link_to(unescaped(value["link"])) if "link" in value else " ".join(map(str, *value.values()))
+
+
+def _value_of(version: str) -> Any:
+    if version.startswith("link:"):
+        return {"link": escaped(os.fsdecode(bytes.fromhex(version[5:])))}
+    return {"stamp": list(map(int, version.split()))} if " " in version else version
 
 
 def _use_of(start: str, name: str, fields: dict[str, Any]) -> Use:
     before = _version_in(fields.get("before", MISSING))
     after = _version_in(fields["after"]) if "after" in fields else before
     read, tested, appended, written = (name in fields for name in ("read", "tested", "appended", "written"))
-    path = os.path.normpath(os.path.join(start, _unescaped(name)))
-    return Use(path, before, after, read, tested, appended, written, fields.get("names"), fields.get("modules"))
+    path = os.path.normpath(os.path.join(start, unescaped(name)))
+    listings = fields.get("names"), fields.get("modules")
+    return Use(path, before, after, read, tested, appended, written, *listings, "destination" in fields)

@@ -327,7 +327,8 @@ def main() -> None:
             if view and view.declared_in is None:
                 caller.use_copy(view.root, view.path)
             caller.follow(private)
-            requests.register(caller.directory)
+            # The worker would take an append to the caller's records for one that the call repeats.
+            requests.register("" if place.follows_loss else caller.directory)
             if reads:
                 reads.begin(*named[0])
             if is_observing := bool(reads) or place.is_watching:
@@ -353,7 +354,7 @@ def main() -> None:
             is_described = False
         arguments = [files, request["FILES"], view.kit if view else None]
         record = reads.end(uses, observer.sees_all, [it for it in arguments if isinstance(it, str)]) if reads else b""
-        report = place.leave(uses, observer.sees_all, has_failed=bool(failure))
+        report = place.leave(uses, observer.sees_all, observer.surroundings)
         if has_open_outputs or place.remembers_too_much() or lifetime.is_over(result):
             channel.send(_frame(b"L", b""))
         answer = _answers.Answer(

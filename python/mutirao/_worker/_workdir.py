@@ -1,6 +1,6 @@
 """The directory in which a call runs on its worker, and the report on what the call has missed or left there.
 
-A worker does not know which files the caller has, so `_missing` judges the report.
+A worker does not know which files the caller has, so the caller's bridge judges the report. See `_missing`.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ import functools
 import json
 import os
 import re
-import shutil
 import sys
 import tempfile
-from collections.abc import Collection
-from typing import TYPE_CHECKING, Any, NamedTuple, Optional
+from collections.abc import Collection, Iterator
+from pathlib import PurePosixPath
+from typing import TYPE_CHECKING, Any, Optional
 
 from .._code import _sources
 from .._files import _disks
 from . import _sandbox, _tracing
-from ._observer import MISSING, Use
+from ._observer import DIRECTORY, MISSING, Use, escaped
 
 if TYPE_CHECKING:
-    from .._files._copies import Copy
+    from .._files._copies import Copy, Look
     from .._files._root import View
 
 # The mark of the caller's directory (`None` in a private cluster), whether the call has a directory of its own, and
@@ -35,24 +35,8 @@ _MAX_REMEMBERED = 1000
 
 _OF_THE_SYSTEM = re.compile(r"/(etc|proc|sys|dev(?!/shm/)|run(?!/media/)|usr|lib\w*|s?bin|System|Library)(/|$)|/tmp$")
 
-_SCRATCH_NAME = re.compile(r"/(\.|tmp|pymp-|joblib_|matplotlib-|torchinductor_)")
-
-
-class Look(NamedTuple):
-    # The path as the caller would have it, or the name of a module.
-    path: str
-    is_module: bool = False
-    # Whether only `input=` can provide it.
-    is_input: bool = False
-    # For a directory that was listed: how many of the caller's entries it may have had.
-    entries: int | None = None
-    # The nearest directory that the worker has, with its mark.
-    above: tuple[str, _disks.Mark] | None = None
-    # Whether the call has only asked for this file, and has not listed it or passed it to a command.
-    is_optional: bool = False
-    # For what was read in the worker's copy of the project, or listed with this pattern: what `_copies` compares.
-    fingerprint: str = ""
-    pattern: str | None = None
+# The id of a directory that is certainly not the caller's.
+_PRIVATE = {"boot": 0, "device": 0, "inode": 0, "origin": 0, "mount": "local"}
 
 
 class NotAtHome(OSError):
@@ -89,8 +73,28 @@ def names_a_server(path: str) -> bool:
     return os.path.normpath(path).startswith("\\") and os.path.splitdrive(path)[0] != os.path.splitdrive(os.getcwd())[0]
 
 
-def count_entries(directory: str) -> int:
-    return sum(name[0] != "." and not name.endswith(("__pycache__", ".py.code")) for name in os.listdir(directory))
+class _Part:
+    """What one call has missed or left, or what the earlier calls of its process have missed."""
+
+    def __init__(self) -> None:
+        # The members of an observer's report.
+        self.inside: dict[str, Any] = {}
+        self.outside: dict[str, Any] = {}
+        self.directories: dict[str, Any] = {}
+        # For an outside path that no observer has reported: the nearest directory, with its mark.
+        self.marks: dict[str, tuple[str, _disks.Mark]] = {}
+        # The modules that were not found, and what `_copies` reports.
+        self.modules: set[str] = set()
+        self.copies: set[Look] = set()
+
+    def __len__(self) -> int:
+        return len(self.inside) + len(self.outside) + len(self.modules) + len(self.copies)
+
+    def fields(self, surroundings: dict[str, Any]) -> dict[str, Any]:
+        surroundings = {**surroundings, "directories": self.directories}
+        observed = {"inside": self.inside, "outside": self.outside, "surroundings": surroundings}
+        others = {"marks": self.marks, "modules": sorted(self.modules), "copies": list(self.copies)}
+        return {"observed": observed, **others} if self else {}
 
 
 class Place:
@@ -115,6 +119,8 @@ class Place:
             # Modules may be among the inputs.
             sys.path.append("")
         self._checkpoint = os.environ.pop("MUTIRAO_CHECKPOINT", "").splitlines()
+        # Whether this process serves only a call whose earlier attempt was lost.
+        self.follows_loss = bool(os.environ.pop("RESIDENT_FOLLOWS_LOSS", ""))
         self._copy: Copy | None = None
         self._wanted: object = None
         self._callers = self._root = ""
@@ -122,10 +128,10 @@ class Place:
         self.is_home = self.is_watching = False
         # If the call has a directory of its own: that, and the directory in it that has the declared files.
         self.top = self.base = ""
-        self._is_away = self._is_own = self._is_tracing = self._may_have_copy = self._has_failed = False
-        self._seen: dict[tuple[_tracing.Action, str, bool], bool] = {}
+        self._is_away = self._is_own = self._is_tracing = self._may_have_copy = False
+        self._seen: set[tuple[_tracing.Action, str, bool]] = set()
         self._left: set[str] = set()
-        self._remembered: dict[Look, None] = {}
+        self._remembered = _Part()
         self._usual_report: bytes | None = None
 
     def enter(self, directory: str, terms: Terms, files: str) -> None:
@@ -198,11 +204,7 @@ class Place:
             whole = path if action == "import" else os.path.abspath(path)
             if self._is_whole and is_within(whole, self._root) and not is_fatal:
                 return
-            is_relative = not os.path.isabs(path) and is_within(os.getcwd(), self._root)
-            self._seen[action, whole, has_worked] = is_relative
-            if action == "append" and has_worked and not os.path.getsize(path):
-                # The caller's file may have content.
-                self._seen["read", whole, False] = is_relative
+            self._seen.add((action, whole, has_worked))
 
     def _observe_root(self, action: _tracing.Action, path: str, has_worked: bool) -> None:
         if is_within(path, self._callers) and not _sources.is_installed(path):
@@ -240,59 +242,97 @@ class Place:
     def remembers_too_much(self) -> bool:
         return len(self._remembered) > _MAX_REMEMBERED or bool(self._absolute)
 
-    def leave(self, uses: list[Use], is_observed: bool, has_failed: bool) -> bytes:
-        """Call it after each call. Returns the report for its answer."""
+    def leave(self, uses: list[Use], is_observed: bool, surroundings: dict[str, Any]) -> bytes:
+        """Call it after each call, with what the observer has reported. Returns the report for its answer."""
         if self._is_away:
             return encode({"is_away": True})
         if not self.is_watching:
             return b""
-        self._has_failed = has_failed
-        self._add_uses(uses)
         if self._is_own:
             # Windows would not let the worker remove the directory.
             os.chdir(self._setup)
         elif self._root == self._substitute and not is_observed:
             with contextlib.suppress(OSError):
                 self._find_new_files()
-        in_copy = self._copy.end_call(uses) if self._copy else []
-        if not self._seen and not in_copy and not self._view and self._usual_report is not None:
+        own = _Part()
+        own.copies.update(self._copy.end_call(uses) if self._copy else ())
+        own.modules.update(name for action, name, _ in self._seen if action == "import")
+        appended: list[str] = []
+        for use in self._of_observer(uses):
+            self._add(own, use, appended)
+        for use in self._of_python(uses, is_observed):
+            self._add(own, use, appended)
+            # A confined process would be blamed for a look at that directory.
+            if escaped(use.path) in own.outside and not self._is_confined and not is_within(use.path, self._root):
+                own.marks[escaped(use.path)] = nearest_directory(use.path)
+        self._seen = set()
+        if not own and not appended and not self._view and self._usual_report is not None:
             return self._usual_report
-        seen, self._seen = self._seen, {}
-        report: dict[str, Any] = {"looks": in_copy, "left": [], "appended": [], "written": []}
-        report["earlier"] = list(self._remembered)
-        if self._view and not self._is_whole:
-            report["is_relocated"] = True
-        if self._absolute:
-            report["absolute"] = self._absolute
-        for (action, path, has_worked), is_relative in list(seen.items()):
-            with contextlib.suppress(OSError, ValueError):
-                self._add(report, action, path, has_worked, is_relative)
-        # The next call may get a newer copy of the project.
-        self._remembered.update({look: None for look in report["looks"] if not (self._is_whole and look.is_input)})
-        report["written"] = list(set(report["written"]))
-        report["left"] = list(set(report["left"]))
-        self._usual_report = encode({"earlier": list(self._remembered)}) if self._remembered else b""
-        return encode(report)
+        if own.outside:
+            own.directories = {**surroundings.get("directories", {}), **own.directories}
+        places = {"root": self._root, "home": os.path.expanduser("~"), "temporary": tempfile.gettempdir()}
+        known = {name: surroundings.get(name) or escaped(path) for name, path in places.items()}
+        known.update(root=escaped(self._root), returned=surroundings.get("returned", []))
+        report: dict[str, Any] = {"own": own.fields(known), "earlier": self._remembered.fields(known)}
+        report.update(appended=appended, absolute=self._absolute, follows_loss=self.follows_loss)
+        report["is_relocated"] = bool(self._view and not self._is_whole)
+        encoded = encode({name: value for name, value in report.items() if value})
+        self._remember(own)
+        self._usual_report = encode({"earlier": self._remembered.fields(known)}) if self._remembered else b""
+        return encoded
 
-    def _add_uses(self, uses: list[Use]) -> None:
-        """Adds what compiled code and commands have done. `_tracing` knows which looks of Python are harmless."""
-        of_python = set(_tracing.failed) if uses else set()
-        # A confined process would be blamed for a look at the directories above.
-        of_python |= {os.path.realpath(path) for path in of_python if not self._is_confined}
-        known = {path for action, path, _ in self._seen if action in ("write", "append")}
+    def _remember(self, own: _Part) -> None:
+        earlier = self._remembered
+        # The next call may get a newer copy of the project.
+        earlier.inside.update({} if self._is_whole else own.inside)
+        earlier.outside.update((path, fields) for path, fields in own.outside.items() if "after" not in fields)
+        above = {path for name in own.outside for path in (name, *map(str, PurePosixPath(name).parents))}
+        earlier.directories.update((path, it) for path, it in own.directories.items() if path in above)
+        earlier.marks.update((path, it) for path, it in own.marks.items() if path in earlier.outside)
+        earlier.modules |= own.modules
+        earlier.copies |= own.copies
+
+    def _of_observer(self, uses: list[Use]) -> Iterator[Use]:
+        """Those that belong to the call, and not to Python's own searches, which `_tracing` recognises."""
+        if not uses:
+            return
+        failed = self._resolved(_tracing.failed)
+        searched = failed - self._resolved({path for _, path, has_worked in self._seen if not has_worked})
+        search_path = self._resolved({os.path.abspath(entry) for entry in sys.path if isinstance(entry, str)})
+        search_path -= {self._substitute, *(path for action, path, _ in self._seen if action == "list")}
+        # A child process looks for the caller's search path, of which this process has copies.
+        inherited = os.environ.get("PYTHONPATH", "").split(os.pathsep)
         for use in uses:
-            if use.is_changed and use.after != MISSING and use.path not in known:
-                self._seen.setdefault(("append" if use.is_appended else "write", use.path, True), False)
-            if self._is_whole and self._root != self._callers and use.path not in of_python and " " in use.before:
+            if self._is_whole and self._root != self._callers and use.path not in failed and " " in use.before:
                 self._observe_root("read", use.path, True)
-            if use.path in of_python or (self._is_whole and is_within(use.path, self._root)):
+            if use.is_changed or use.names is not None and use.path not in search_path:
+                yield use
+            elif use.before in (MISSING, "denied") and use.is_input and use.path not in searched:
+                yield from () if any(is_within(entry, use.path) for entry in inherited) else [use]
+
+    def _resolved(self, paths: set[str]) -> set[str]:
+        # A confined process would be blamed for a look at the directories above.
+        return paths if self._is_confined else paths | set(map(os.path.realpath, paths))
+
+    def _of_python(self, uses: list[Use], is_observed: bool) -> Iterator[Use]:
+        """Those that `_tracing` has noticed, and the observer has not."""
+        known = {use.path for use in uses}
+        for action, path, has_worked in sorted(self._seen, key=lambda seen: seen[2]):
+            is_write = action in ("write", "append")
+            if action == "import" or has_worked and is_observed or not known.isdisjoint(self._resolved({path})):
                 continue
-            if use.before in (MISSING, "denied") and use.is_input and not use.is_changed:
-                # Resolving a path tests the directories on the way.
-                if not is_within(self._callers, use.path) and not _is_search_for_code(use.path):
-                    self._seen.setdefault(("read", use.path, False), False)
-            elif use.names is not None and self._root == self._substitute == use.path:
-                self._seen.setdefault(("list", use.path, True), False)
+            if not has_worked:
+                # The call may have made the path, or its parent, as `Path.mkdir(parents=True)` does.
+                if not os.path.lexists(path) or not (is_write or is_observed or self._is_own):
+                    missed = os.path.dirname(path) if is_write else path
+                    yield Use(missed, MISSING, MISSING, is_tested=True, is_destination=is_write)
+                continue
+            from .._cache._journal import digest_of_names, names_in, version_of
+
+            if action == "list":
+                yield Use(path, DIRECTORY, DIRECTORY, names=digest_of_names(names_in(path)))
+            elif is_write:
+                yield Use(path, MISSING, version_of(path), is_appended=action == "append", is_written=action == "write")
 
     def _find_new_files(self) -> None:
         """What compiled code has made, such as an empty database, may stand in for something of the caller."""
@@ -303,100 +343,66 @@ class Place:
                 self._left.add(name)
                 path = os.path.join(self._root, name)
                 if ("write", path, True) not in self._seen or os.path.isdir(path):
-                    self._seen["write", path, True] = self._seen["test", path, False] = True
+                    self._seen |= {("write", path, True), ("test", path, False)}
 
-    def _add(
-        self, report: dict[str, Any], action: _tracing.Action, path: str, has_worked: bool, is_relative: bool
-    ) -> None:
+    def _add(self, part: _Part, use: Use, appended: list[str]) -> None:
+        """Adds a use under the path that the call may have meant."""
+        path = use.path
         is_inside = is_within(path, self._root)
-        if action == "import":
-            report["looks"].append(Look(path, is_module=True))
+        # A shared directory is like a terminal.
+        is_shared = self.is_home and not self._is_own and (is_inside or use.is_changed and not self.has_private_home)
+        is_in_copy = use.names is not None and self._copy is not None and self._copy.has(path)
+        # The caller's file of the same name is no state of this call.
+        is_state = any(is_within(path, os.path.normpath(os.path.join(self._root, top))) for top in self._checkpoint)
+        if is_shared or is_in_copy or is_state or "__pycache__" in path:
             return
-        if is_inside and self.is_home and not self._is_own:
+        if is_inside:
+            return self._add_inside(part, use, appended)
+        if self.top and is_within(path, self.top):
+            part.directories[escaped(self.top)] = _PRIVATE
+            if use.before == MISSING and not use.is_changed:
+                part.outside[escaped(path)] = use.fields()
             return
-        if action in ("write", "append") and not has_worked:
-            if os.path.lexists(path):
-                # The call has made the missing parent and tried again, as `Path.mkdir(parents=True)` does.
+        is_near = self._root != self._callers and is_within(path, os.path.dirname(self._root))
+        is_in_home = self.has_private_home and is_within(path, os.path.expanduser("~"))
+        if not is_near and not is_in_home:
+            software = sys.prefix, os.path.join(self._setup, "lib"), os.path.join(self._setup, "site")
+            is_system = _OF_THE_SYSTEM.match(path) and not self.is_callers(path)
+            if is_system or _sources.is_installed(path) or any(is_within(path, top) for top in software):
                 return
-            path = os.path.dirname(path)
-        # At the project's own path, a relative path that leaves it means what it says too.
-        looks = self._looks_at(path, is_relative and not (self._is_whole and self._root == self._callers))
-        if has_worked and action in ("write", "append"):
-            if self._is_own and is_inside:
-                if action == "append":
-                    report["appended"].append(os.path.relpath(path, self._root).replace(os.sep, "/"))
-            elif looks and os.path.isfile(path) and (is_inside or not self._is_scratch(path)):
-                # Without `above`, it is certain that the caller does not get the file.
-                left = looks[0]._replace(above=None) if is_inside else looks[-1]
-                report["left"].append(left)
-                report["appended"] += [left.path] if action == "append" and not self._is_own else []
-            if self._is_own and not is_inside and not self.is_home:
-                report["written"] += self._looks_at(os.path.dirname(path), False)
-            return
-        is_chosen = self._is_own and is_inside and (path != self._root or self._has_inputs)
-        if is_chosen and action in ("test", "list", "name") and os.path.lexists(path):
-            # The call has made it, or lists the inputs that the caller has chosen.
-            return
-        if action == "list" and has_worked:
-            is_unrelated = is_within(path, os.path.dirname(self._root)) and self._root != self._callers
-            looks = [look._replace(entries=0 if is_unrelated else count_entries(path)) for look in looks]
-        report["looks"] += [look._replace(is_optional=action in ("test", "read")) for look in looks]
+            if is_within(path, self.of_worker):
+                for meant in self._beside_modules(use):
+                    part.outside[escaped(meant)] = use.fields()
+                    part.directories[escaped(meant)] = _PRIVATE
+                if use.before != MISSING or use.is_changed:
+                    return
+        part.outside[escaped(path)] = (use._replace(names=0) if is_near and use.names else use).fields()
+        appended += [path] if use.is_appended and use.is_changed else []
 
-    def _is_scratch(self, path: str) -> bool:
-        """Whether a file beside the call's directory is no lost result. A shared directory is like a terminal."""
-        home = os.path.expanduser("~")
-        if (self.is_home and not self._is_own) or is_of_machine(path) or (self.top and is_within(path, self.top)):
-            return True
-        is_beside = self._root != self._callers and is_within(path, os.path.dirname(self._root))
-        if is_beside or self.is_callers(path) or is_within(path, os.path.join(self._setup, "modules")):
-            return False
-        name = path.removeprefix(home) if is_within(path, home) else path
-        temporary = os.path.realpath(tempfile.gettempdir())
-        if is_within(path, temporary) and temporary != "/tmp":
-            # A sandbox has one directory for both.
-            return temporary != home or bool(_SCRATCH_NAME.match(name))
-        # Tools keep their state in hidden directories.
-        return os.sep + "." in name or is_within(name, self.of_worker)
+    def _add_inside(self, part: _Part, use: Use, appended: list[str]) -> None:
+        name = os.path.relpath(use.path, self._root).replace(os.sep, "/")
+        is_appended = use.is_appended and use.is_changed and not self._is_whole
+        appended += [name] if is_appended and self._is_own else []
+        # What the call has made may stand in for a file of the caller, as an empty database does.
+        was_missed = not self._seen.isdisjoint((action, use.path, False) for action in ("read", "name"))
+        needs_old = is_appended or was_missed or use.is_input and not use.is_changed
+        if use.before in (MISSING, "denied") and needs_old:
+            part.inside[escaped(name)] = {"tested": True}
+        # The caller has chosen the inputs, and gets what a call writes in a directory of its own.
+        is_listed = use.names is not None and (not self._is_own or name == os.curdir and not self._has_inputs)
+        if is_listed or use.is_changed and not self._is_own:
+            meant = self._callers if name == os.curdir else f"{self._callers}/{name}"
+            part.outside[escaped(meant)] = (use._replace(names=0) if use.names else use).fields()
+            part.directories[escaped(self._callers)] = _PRIVATE
 
-    def _looks_at(self, path: str, is_relative: bool) -> list[Look]:
-        """What the call may have meant by a path of this machine."""
-        if any(is_within(path, os.path.normpath(os.path.join(self._root, top))) for top in self._checkpoint):
-            # The caller's file of that name is no state of this call.
-            return []
-        is_elsewhere = self._is_own or self._root == self._substitute
-        # At the caller's own path, an absolute one means what it says.
-        is_near = is_within(path, self._root if self._is_whole else os.path.dirname(self._root))
-        if is_elsewhere and (is_relative or is_near and (self._is_whole or not self._view)):
-            return [Look(_moved(path, self._root, self._callers), is_input=self._is_own)]
-        if any(is_within(path, os.path.join(self._setup, name)) for name in ("lib", "site")):
-            return []
-        home = os.path.expanduser("~")
-        # A downloaded model may explain a failure.
-        is_cache = self._has_failed and is_within(path, os.path.join(home, ".cache"))
-        if self.has_private_home and is_within(path, home):
-            return [] if is_of_machine(path) and not is_cache else [Look(_moved(path, home, "~"))]
-        if is_within(path, self.of_worker):
-            if is_within(path, sys.prefix):
-                # A conda environment is a setup too.
-                return []
-            copies = os.path.join(self._setup, "modules")
-            places = {place: os.path.join(copies, re.split(r"[/\\]", place)[-1]) for place in self._modules}
-            meant = [place for place in places if is_within(path, places[place])] or places
-            return list({Look(_moved(path, places[place], place)) for place in meant})
-        if _sources.is_installed(path) or is_of_machine(path) and not is_cache and not self.is_callers(path):
-            return []
-        # A confined process would be blamed for a look at that directory.
-        look = Look(path, above=None if self._is_confined else nearest_directory(path))
-        return [look, look._replace(path=_moved(path, home, "~"))] if is_within(path, home) else [look]
-
-
-def _is_search_for_code(path: str) -> bool:
-    """Loaders and shells try many places. A program that is in none of them is missed."""
-    if os.path.dirname(path) in os.get_exec_path() or os.path.dirname(path).endswith("/bin"):
-        return shutil.which(os.path.basename(path)) is not None
-    if any(is_within(entry, path) for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep)):
-        return True
-    return bool(re.search(r"\.so(\.\d+)*$|/(pyvenv\.cfg|glibc-hwcaps)", path))
+    def _beside_modules(self, use: Use) -> set[str]:
+        """The caller's paths for which one near the copies of its modules stands."""
+        copies = os.path.join(self._setup, "modules")
+        if (use.is_changed or use.names is not None) and not is_within(use.path, copies):
+            return set()
+        places = {place: os.path.join(copies, re.split(r"[/\\]", place)[-1]) for place in self._modules}
+        meant = [place for place in places if is_within(use.path, places[place])] or places
+        return {os.path.normpath(_moved(use.path, places[place], place)) for place in meant}
 
 
 def _moved(path: str, here: str, there: str) -> str:

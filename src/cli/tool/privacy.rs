@@ -3,14 +3,13 @@
 //!
 //! It reads NUL-terminated paths with forward slashes, relative to the directory. For each, it prints a line with a
 //! JSON array of the reasons, the gravest first, as pairs of a name and a text. An empty array means that the file may
-//! leave. With `--kinds`, the paths are absolute, the directory is the home, and each line is the name of a `PathKind`.
+//! leave.
 
 use std::io::{self, BufRead};
 use std::path::PathBuf;
 
 use clap::Args;
 use mutirao_cli_support::CliResult;
-use mutirao_conventions::outside_paths::kind_of;
 use mutirao_files::local::path_from_bytes;
 use mutirao_files::scan::Privacy;
 use serde_json::json;
@@ -28,10 +27,6 @@ pub(crate) struct PrivacyArgs {
     /// The files belong to a Python package
     #[arg(long)]
     package: bool,
-
-    /// Say what the files are for
-    #[arg(long)]
-    kinds: bool,
 }
 
 /// Answers once its input has ended. Returns the exit code.
@@ -40,10 +35,6 @@ pub(crate) fn run(args: &PrivacyArgs) -> CliResult {
     let mut lines = String::new();
     for path in io::stdin().lock().split(0) {
         let path = path_from_bytes(path?).ok_or("a path is not valid on this system")?;
-        if args.kinds {
-            lines += &format!("{:?}\n", kind_of(&path, Some(&args.base)));
-            continue;
-        }
         let reasons = if args.package { privacy.reasons_in_package(&path) } else { privacy.reasons(&path) };
         lines += &format!("{}\n", json!(Vec::from_iter(reasons.into_iter().map(|reason| (reason, reason.text())))));
     }

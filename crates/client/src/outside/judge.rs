@@ -78,6 +78,21 @@ impl UserDisk {
         })
     }
 
+    /// The user's own files that the job of this report has appended to or edited, which a second run would do again.
+    /// The paths are escaped.
+    pub(crate) fn edited_in_place<'a>(&self, observation: &'a Observation) -> Vec<&'a str> {
+        let trial = Trial { disk: self, observation, has_failed: false };
+        let is_edited = |path: &Path, used: &PathUse| {
+            (used.appended || used.read && used.written)
+                && matches!(used.after, Some(Version::Stamp(..)))
+                && matches!(self.kind_of(path), PathKind::Other | PathKind::Settings)
+                && !self.is_discarded(path)
+                && trial.is_shared(&Counterpart { seen: path, own: path.to_owned(), is_relative: false }, used)
+        };
+        let edited = observation.outside.iter().filter(|(path, used)| is_edited(&unescape_path(path), used));
+        edited.map(|(path, _)| path.as_str()).collect()
+    }
+
     fn kind_of(&self, path: &Path) -> PathKind {
         kind_of(path, self.home.as_deref())
     }

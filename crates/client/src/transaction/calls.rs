@@ -9,10 +9,12 @@ use mutirao_wire::batch::digest;
 use mutirao_wire::{BatchName, JobId};
 
 use super::{RunFiles, Transaction};
+use crate::engine::saving::save_directory;
 use crate::files::SaveReport;
 use crate::files::inputs::InputFiles;
 use crate::files::merge::{JobToMerge, OutputMerge};
 use crate::files::outputs::JobOutputs;
+use crate::files::places::{name_outside, place_of};
 use crate::project::Project;
 use crate::user_files::UserFiles;
 
@@ -63,5 +65,16 @@ impl Transaction {
         outcome?;
         report.notes.extend(saved.take_guest_warning());
         Ok(report)
+    }
+
+    /// Saves what a call has written in these directories outside the project.
+    pub(crate) fn save_outside(&self, directories: &[PathBuf], id: &JobId, outputs: &JobOutputs) -> io::Result<()> {
+        let saved = &self.saved.for_job(id);
+        for (name, path) in directories.iter().filter_map(|path| name_outside(path).zip(place_of(path))) {
+            if outputs.tree()?.descendants(&name).next().is_some() {
+                save_directory(outputs, &name, &path, saved)?;
+            }
+        }
+        Ok(())
     }
 }

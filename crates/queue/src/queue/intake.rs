@@ -15,6 +15,7 @@ use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobStatus, JobTask, Needs
 use super::SubmitResult;
 use super::disk::WriteKind;
 use super::job::{Job, JobExtras, JobState, NewJob, cost_of, name_bytes_of};
+use super::lost_attempts::has_shared_directory;
 use super::ready_queues::MAX_READY_QUEUES;
 use super::signed_time::SignedTime;
 use super::state_machine::{Queue, index_job, refusal, store_failed_text, waiting_state};
@@ -149,7 +150,7 @@ impl Queue {
         if submit.timeout == Some(self.config.job_timeout) && self.config.job_timeout < mutirao_wire::MAX_JOB_TIME {
             extras.get_or_insert_default().stored.is_limit_stated = true;
         }
-        if submit.attempts > Some(1) && super::lost_attempts::has_shared_directory(&submit.params, options) {
+        if submit.attempts > Some(1) && has_shared_directory(&submit.params, options) {
             extras.get_or_insert_default().stored.are_attempts_stated = true;
         }
         if let Some(extras) = &mut extras {

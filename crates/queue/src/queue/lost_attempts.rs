@@ -6,7 +6,7 @@
 //! that takes a job over, it is set wherever an attempt may have been lost.
 
 use mutirao_state_machine::attempts::WorkerProcessHistory;
-use mutirao_wire::command::{CommandSummary, LostAttempt, may_have_setup};
+use mutirao_wire::command::{CommandSpec, CommandSummary, LostAttempt, may_be_resident, may_have_setup};
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOptions, JobOrder, Json, is_shell};
@@ -33,7 +33,8 @@ impl ReturnedWorkers {
     }
 }
 
-/// Whether a job is a command that runs in its `dir` or, without files of its own, in its worker's directory.
+/// Whether a job is a command that runs in its `dir` or, without files of its own, in its worker's directory. A
+/// resident process enters that of its caller.
 pub(super) fn has_shared_directory(params: &Json, options: Option<&JobOptions>) -> bool {
     let has_files = |it: &JobOptions| {
         it.files.as_ref().is_some_and(|set| !is_optional(set.as_str())) || it.after.is_some() || it.checkpoint.is_some()
@@ -41,6 +42,7 @@ pub(super) fn has_shared_directory(params: &Json, options: Option<&JobOptions>) 
     let is_command = || ["line", "command"].iter().any(|name| params.member(name).is_some());
     CommandSummary::of(params).specifies_dir
         || !options.is_some_and(has_files) && !may_have_setup(params) && is_command()
+        || may_be_resident(params) && CommandSpec::parse(params).resident.is_some_and(|it| !it.has_outputs)
 }
 
 impl Job {

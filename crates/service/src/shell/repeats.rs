@@ -26,7 +26,7 @@ impl PreparedCommand {
     /// Guards the command if it follows a lost attempt. Fails if it must not run without a guard, and cannot get one.
     pub(super) fn guard(&mut self, spec: &CommandSpec, context: &Context) -> Result<(), Failure> {
         let Some(lost) = spec.lost_attempt else { return Ok(()) };
-        let dir = Path::new(spec.dir.as_deref().unwrap_or("."));
+        let dir = Path::new(spec.dir.as_deref().or(spec.caller_dir.as_deref()).unwrap_or("."));
         let is_related = |own: &Path| dir.starts_with(own) || own.starts_with(dir);
         let may_write = self.sandbox().is_none_or(|sandbox| sandbox.writable.iter().any(|own| is_related(own)));
         if !may_write {

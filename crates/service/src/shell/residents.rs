@@ -106,6 +106,8 @@ struct ResidentProcess {
     is_suspended: bool,
     /// Whether the sandbox has denied this guest something, which taints its later jobs too.
     has_violation: bool,
+    /// The verdict of the guard, if a report that the process has asked for had one.
+    interruption: Option<Failure>,
     idle_since: Instant,
     idle_policy: IdlePolicy,
     requests: Option<PipeWriter>,
@@ -207,7 +209,7 @@ fn process_key(
     let variables =
         (&spec.env, &spec.locale, &spec.default_locale, &spec.inherited, spec.variables_key(), spec.umask());
     let files = (resident.has_outputs, checkpoint_of(context).is_some(), &spec.project, has_view);
-    let observer = (spec.observes(), spec.plain);
+    let observer = (spec.observes(), spec.plain, spec.lost_attempt.is_some());
     format!("{:?}", (setups, &resident.key, files, observer, variables, &context.0.grant))
 }
 
@@ -423,7 +425,9 @@ impl ResidentProcess {
         let named = job.spec.texts().next().unwrap_or_default();
         let scratch = create_scratch(job.context).map_err(|error| failure(named, error))?;
         let root = job.layout.and_then(|_| job.visible_dir(scratch.path()));
-        let prepared = prepare(root.as_deref())?;
+        let mut prepared = prepare(root.as_deref())?;
+        job.observe(&mut prepared, scratch.path());
+        job.guard(&mut prepared)?;
         let program = prepared.command.get_program().to_string_lossy().into_owned();
         ResidentProcess::spawn(key, prepared, scratch, lease, job).map_err(|error| failure(&program, error))
     }
@@ -436,7 +440,6 @@ impl ResidentProcess {
         job: &ResidentJob<'_>,
     ) -> io::Result<ResidentProcess> {
         let context = job.context;
-        job.observe(&mut prepared, scratch.path());
         let first_inputs = if job.layout.is_some() { job.move_inputs(scratch.path())? } else { None };
         prepared.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.allow_read(scratch.path()));
         let work_dir = prepared.sandbox().map_or(scratch.path(), |sandbox| &sandbox.home).to_owned();
@@ -480,6 +483,7 @@ impl ResidentProcess {
             has_grant: has_grant(context),
             is_suspended: false,
             has_violation: false,
+            interruption: None,
             idle_since: Instant::now(),
             idle_policy: IdlePolicy::For(IDLE_TIMEOUT),
             requests: Some(requests),
@@ -542,7 +546,7 @@ impl ResidentProcess {
             let line =
                 request_line(resident, context.attempt().ok_or(ErrorKind::InvalidInput)?, inputs, dir.as_deref())?;
             process.requests.as_mut().ok_or(ErrorKind::BrokenPipe)?.write_all(&line[written..])?;
-            process.read_reply(&mut outputs)
+            process.read_reply(job, &mut outputs)
         });
         let was_stopped = locked(&serving).take().is_none();
         match reply {
@@ -570,7 +574,7 @@ impl ResidentProcess {
                 match outputs.apply_violations(sandbox, denied.as_deref(), &violations) {
                     // End the process: whatever it loaded without the denied file would affect its next jobs too.
                     Some(why) => (self.reject(reply, why, denied, outputs), ProcessOutcome::Ended),
-                    None if has_checkpoint || is_sandboxed && resident.has_outputs => {
+                    None if has_checkpoint || self.is_guarded() || is_sandboxed && resident.has_outputs => {
                         (self.stop_and_finish(reply, outputs), ProcessOutcome::Ended)
                     }
                     // There was an OOM kill during the job. End the process, because only its exit report shows whether
@@ -593,9 +597,15 @@ impl ResidentProcess {
     /// change the outputs while the worker reads them.
     fn stop_and_finish(mut self, reply: ResidentReply, mut outputs: OutputCollector<'_>) -> Result<Value, Failure> {
         self.requests = None;
-        self.tree.wait(if self.checkpoint.is_some() { RETIRE_TIMEOUT } else { EXIT_TIMEOUT });
+        self.tree.wait(if self.checkpoint.is_some() || self.is_guarded() { RETIRE_TIMEOUT } else { EXIT_TIMEOUT });
         let end =
             self.stop(&outputs).map_err(|error| Failure::broken(format!("cannot stop the job's process: {error}")))?;
+        if self.prepared.sandbox().is_some() {
+            outputs.context.0.workspace.iter().for_each(|workspace| self.prepared.collect_outside(workspace));
+        }
+        if let Some(failure) = self.guard_failure(&end, outputs.context) {
+            return Err(failure);
+        }
         if let Some(why) = exceeded_limit(&end, self.prepared.sandbox(), outputs.context) {
             return Err(Failure::refused(why));
         }
@@ -608,6 +618,11 @@ impl ResidentProcess {
         let result = outputs.result(None, &end);
         outputs.spill_truncated(&result);
         Err(oom_failure(why, outputs.context).with(result))
+    }
+
+    /// The failure of a job that the guard has stopped, or has lost sight of.
+    fn guard_failure(&mut self, end: &TreeExit, context: &Context) -> Option<Failure> {
+        self.interruption.take().or_else(|| self.prepared.guard_failure(end.observed.as_ref()?, context))
     }
 
     /// Kills the process and waits for it to exit.
@@ -649,7 +664,7 @@ impl ResidentProcess {
     }
 
     /// Reads frames up to the answer.
-    fn read_reply(&mut self, outputs: &mut OutputCollector<'_>) -> io::Result<ResidentReply> {
+    fn read_reply(&mut self, job: &ResidentJob<'_>, outputs: &mut OutputCollector<'_>) -> io::Result<ResidentReply> {
         let context = outputs.context;
         let mut failure = None;
         let mut is_last = false;
@@ -679,7 +694,7 @@ impl ResidentProcess {
             match kind {
                 b'O' => _ = outputs.on_output(Some((Stream::Out, &bytes))),
                 b'E' => _ = outputs.on_output(Some((Stream::Err, &bytes))),
-                b'U' => observation = self.send_uses()?,
+                b'U' => observation = self.send_uses(job)?,
                 b'L' => is_last = true,
                 b'R' => failure = Some((Cause::Raised, format!("{RAISED}{}", text()))),
                 b'N' => failure = Some((Cause::NoDataset, format!("the worker does not see {}", text()))),
@@ -742,6 +757,9 @@ impl ResidentProcess {
         if context.is_stopped() {
             // The master ignores the outcome of an attempt that it has abandoned.
             context.0.report_progress(&result);
+        }
+        if let Some(failure) = self.guard_failure(&end, context) {
+            return (Err(failure.with(result)), ProcessOutcome::Ended);
         }
         let failure =
             match (exceeded_limit(&end, self.prepared.sandbox(), context), context.0.stop_reason(), oom, status) {

@@ -16,6 +16,7 @@ use mutirao_wire::{JobId, JobOptions, Json, ServiceName};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::calls::JudgeRequest;
 use super::declared::{DeclaredCollector, DeclaredFiles, work_dir};
 use super::project::{ProjectRequest, RelayedProject, SnapshotRequest, kit_dir};
 use super::sessions::RelaySession;
@@ -77,6 +78,7 @@ enum RelayFileRequest {
         set: String,
         is_ok: bool,
     },
+    Judge(JudgeRequest),
     Gather(GatherRequest),
     /// Moves files that the program has downloaded and checked into the user's directory.
     Install {
@@ -315,6 +317,7 @@ fn serve_with_retries(
                     locked(&shared.project).as_ref().ok_or_else(no_project)?.merge(set, job, *is_ok, outputs)
                 })
             }
+            RelayFileRequest::Judge(request) => return Ok(request.serve()),
             RelayFileRequest::Gather(request) => {
                 let saved = &collector.saved.for_job(&job_id_of(&request.job_id)?);
                 let result = &Json::of(&request.result);

@@ -7,6 +7,7 @@
 //!             └─────> a thread for uploads, and one for downloads (files) ────────────────────────> output
 //! ```
 
+mod calls;
 mod declared;
 mod files;
 mod project;
@@ -120,7 +121,7 @@ impl JobRelay {
             Ok(head) if ["PROJECT", "UPLOAD", "RELOCATE", "INHERIT", "RESUME"].contains(&&*head.task) => {
                 _ = self.transfers[0].0.send(line)
             }
-            Ok(head) if ["DOWNLOAD", "COLLECT", "MERGE", "GATHER", "INSTALL"].contains(&&*head.task) => {
+            Ok(head) if ["DOWNLOAD", "COLLECT", "MERGE", "GATHER", "INSTALL", "JUDGE"].contains(&&*head.task) => {
                 _ = self.transfers[1].0.send(line)
             }
             Ok(head) => locked(&self.shared.sessions).add(head, line),

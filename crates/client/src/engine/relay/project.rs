@@ -20,6 +20,7 @@ use crate::files::datasets::JobDatasets;
 use crate::files::inputs::{Exclusions, InputFiles, InputNaming};
 use crate::files::note;
 use crate::files::outputs::JobOutputs;
+use crate::files::places::PlaceFinder;
 use crate::project::Project;
 use crate::project_run::OwnPathCheck;
 use crate::transaction::{Snapshot, Transaction};
@@ -40,6 +41,8 @@ pub(super) struct ProjectRequest {
     /// Paths that are sent even if they are ignored.
     input: Vec<PathBuf>,
     dataset: Vec<PathBuf>,
+    /// The directories outside the project that get what jobs write there.
+    output: Vec<PathBuf>,
     /// Paths that are neither sent nor merged, such as the checkpoint that each job has for itself.
     excluded: Vec<PathBuf>,
     update: bool,
@@ -62,6 +65,7 @@ pub(super) struct RelayedProject {
     pub(super) project: Project,
     inputs: Vec<PathBuf>,
     datasets: Vec<PathBuf>,
+    outputs: Vec<PathBuf>,
     /// The patterns of what is neither sent nor merged.
     discards: Vec<String>,
     is_update: bool,
@@ -76,12 +80,7 @@ impl RelayedProject {
         let project = Project::find(&request.base, request.root.as_deref()).map_err(io::Error::other)?;
         let at_root = |paths: &[PathBuf]| Vec::from_iter(paths.iter().map(|path| project.at_root(path)));
         let inputs = [vec![PathBuf::from(".")], at_root(&request.input)].concat();
-        if let Some(outside) = inputs.iter().find(|path| path.is_absolute()) {
-            return Err(io::Error::other(format!(
-                "the input {outside:?} is outside the project {:?}; link to it from there, or pass it as --dataset",
-                project.root
-            )));
-        }
+        let outputs = at_root(&request.output);
         let locate = |path: &PathBuf| if path.is_absolute() { path.clone() } else { project.at_root(path) };
         let datasets = request.dataset.iter().map(locate).collect();
         let own = request.excluded.iter().filter_map(|path| project.name_of(path)).chain([kit_dir()]);
@@ -89,7 +88,8 @@ impl RelayedProject {
         env::set_current_dir(&project.root)?;
         let is_update = request.update;
         let transaction = Transaction::of_calls(&project, batch, discards.clone(), is_update);
-        Ok(RelayedProject { project, inputs, datasets, discards, is_update, transaction, snapshots: HashMap::new() })
+        let snapshots = HashMap::new();
+        Ok(RelayedProject { project, inputs, datasets, outputs, discards, is_update, transaction, snapshots })
     }
 
     /// Scans the project. Returns its files, their snapshot, and the fields of the answer.
@@ -115,6 +115,8 @@ impl RelayedProject {
         datasets.add_to_spec(&mut spec);
         let mut about = describe(&inputs, &datasets, &spec, self.is_update);
         about["NAMES"] = names.into();
+        let places = PlaceFinder::default().describe(&spec, iter::once(&inputs), &self.outputs);
+        about["PLACES"] = json!(places.filter(|places| !places.named.is_empty()));
         Ok((inputs, snapshot, about))
     }
 
@@ -122,6 +124,9 @@ impl RelayedProject {
     pub(super) fn merge(&self, set: &str, id: &JobId, is_ok: bool, outputs: &JobOutputs) -> io::Result<Value> {
         let unknown = || io::Error::other("`SET` names no snapshot of the project");
         let report = self.transaction.apply_call(self.snapshots.get(set).ok_or_else(unknown)?, id, is_ok, outputs)?;
+        if is_ok && report.errors.is_empty() {
+            self.transaction.save_outside(&self.outputs, id, outputs)?;
+        }
         let notes = [report.warnings, report.notes].concat();
         Ok(json!({"NOTES": notes, "DETAIL": report.errors.join(". ")}))
     }

@@ -52,7 +52,8 @@ pub(super) struct GatherRequest {
 }
 
 impl GatherRequest {
-    /// Saves the step's files at `path`. Returns its links, its report, and the outside paths that it has needed.
+    /// Saves the step's files at `path`. Returns its links, its report, and the outside paths that it has edited or
+    /// needed.
     pub(super) fn serve(&self, outputs: &JobOutputs, saved: &SavedOutputs) -> io::Result<Value> {
         let mut tree = match outputs.tree() {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(json!({})),
@@ -70,12 +71,15 @@ impl GatherRequest {
         let links = BTreeMap::from_iter(links.iter().map(|(name, target)| (escape(name), target)));
         let Some(report) = outputs.observation()? else { return Ok(json!({"LINKS": links})) };
         let observed = json!({"inside": report.inside, "outside": report.outside, "incomplete": report.is_incomplete});
-        Ok(json!({"LINKS": links, "OBSERVED": observed, "NEEDED": self.needed_outside(report)}))
+        let disk = UserDisk { discards: self.discard.clone(), ..UserDisk::new(&self.base, false) };
+        let edited = disk.edited_in_place(&report);
+        Ok(
+            json!({"LINKS": links, "OBSERVED": observed, "EDITED": edited, "NEEDED": self.needed_outside(&disk, report)}),
+        )
     }
 
-    fn needed_outside(&self, mut report: Observation) -> Vec<String> {
+    fn needed_outside(&self, disk: &UserDisk, mut report: Observation) -> Vec<String> {
         report.inside.clear();
-        let disk = UserDisk { discards: self.discard.clone(), ..UserDisk::new(&self.base, false) };
         let needs = disk.judge(&report, self.has_failed).into_iter().filter(|need| need.kind != NeedKind::Credential);
         needs.map(|need| escape_path(&need.path)).collect()
     }

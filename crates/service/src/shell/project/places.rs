@@ -198,7 +198,7 @@ impl PreparedCommand {
         };
         places.scaffold.is_sandboxed = self.sandbox().is_some();
         places.scaffold.is_reused = !is_job;
-        if let (Some(given), None) = (given, &spec.resident) {
+        if let Some(given) = given {
             for named in &given.named {
                 match Place::of(named, &given.parents, self) {
                     Some(place) => places.places.push(place),

@@ -45,16 +45,21 @@ impl ResidentJob<'_> {
     /// an open file, or while its checkpoint is being watched.
     fn moves_inputs(&self) -> bool {
         match self.layout {
-            Some(layout) if layout.has_own_path => false,
+            Some(layout) if layout.has_own_path || self.has_places() => false,
             _ if self.resident.has_outputs => !self.is_sandboxed && checkpoint_of(self.context).is_none() && cfg!(unix),
             Some(_) => cfg!(unix),
             None => self.is_sandboxed,
         }
     }
 
+    /// Whether the user has named paths outside the project. A process is shown those of its first job.
+    pub(super) fn has_places(&self) -> bool {
+        self.layout.is_some() && self.spec.places().is_some_and(|places| !places.named.is_empty())
+    }
+
     /// Whether the next job would be where the process expects its project.
     pub(super) fn leaves_process_usable(&self) -> bool {
-        self.layout.is_none_or(|layout| layout.has_own_path || self.moves_inputs())
+        !self.has_places() && self.layout.is_none_or(|layout| layout.has_own_path || self.moves_inputs())
     }
 
     /// The path at which a process with this scratch directory sees the job's directory.
@@ -106,7 +111,9 @@ impl ResidentProcess {
                 layout.collect_beside(beside.map(|entry| entry.path()));
             }
         }
-        job.context.0.workspace.iter().for_each(|workspace| self.prepared.collect_outside(workspace));
+        if !job.is_sandboxed {
+            job.context.0.workspace.iter().for_each(|workspace| self.prepared.collect_outside(workspace));
+        }
         if job.layout.is_some() && self.prepared.view.is_some() {
             // Another job may get the directory, and the real project must stay hidden. A process with a checkpoint
             // keeps the directory until it exits.
