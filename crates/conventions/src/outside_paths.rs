@@ -15,6 +15,7 @@ pub const SETTINGS_FILES: &[&str] = &[
     ".config/git/ignore",
     ".config/git/attributes",
     ".Rprofile",
+    ".Renviron",
     ".R/Makevars",
     ".config/matplotlib/matplotlibrc",
     ".config/matplotlib/stylelib",
@@ -30,6 +31,7 @@ pub const SETTINGS_FILES: &[&str] = &[
     ".duckdbrc",
     ".jq",
     ".latexmkrc",
+    ".cargo/config.toml",
     ".config/ImageMagick",
     ".config/user-dirs.dirs",
 ];
@@ -110,6 +112,11 @@ pub fn kind_of(path: &Path, home: Option<&Path>) -> PathKind {
     } else {
         PathKind::Other
     }
+}
+
+/// Whether a file that may hold credentials also holds variables of any kind, on which a result may depend.
+pub fn holds_variables(path: &Path) -> bool {
+    is_listed(".env .envrc .Renviron", name_of(path))
 }
 
 fn name_of(path: &Path) -> &str {

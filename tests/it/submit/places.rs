@@ -71,6 +71,24 @@ fn a_private_home_has_the_project_the_settings_and_the_caches_of_earlier_jobs() 
     }
 }
 
+/// Prints the home directory that Java would use.
+const ACCOUNT_HOME: &str = "getent passwd $(id -u) | cut -d: -f6";
+
+#[test]
+fn a_file_that_a_program_misses_in_the_home_of_the_workers_account_counts_as_the_users() {
+    let lab = Lab::start(false, "worker");
+    fs::write(lab.path("ana/only-anas"), "").unwrap();
+    let (_, errors) = lab.submit(1, "", &format!("cat \"$({ACCOUNT_HOME})/only-anas\" || true"));
+    assert!(errors.contains("ana/only-anas"), "{errors}");
+}
+
+#[test]
+#[ignore = "needs user namespaces: .ci/run ignored"]
+fn in_a_view_the_workers_account_has_the_private_home() {
+    let lab = Lab::start(true, "worker");
+    assert_eq!(lab.submit(0, "", &format!("cat \"$({ACCOUNT_HOME})/.Rprofile\"")).0, "ana/.Rprofile\n");
+}
+
 #[test]
 #[ignore = "needs the sandbox: .ci/run ignored"]
 fn a_sandboxed_job_finds_the_caches_of_earlier_jobs_and_the_home_of_its_setup() {

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use mutirao_conventions::outside_paths::SETTINGS_FILES;
+use mutirao_conventions::outside_paths::{SETTINGS_FILES, holds_variables};
 use mutirao_conventions::variables::is_credential;
 use mutirao_files::scan::InputPrivacy;
+use mutirao_os::FileStamp;
 use mutirao_os::observed::version_at;
 use mutirao_wire::observation::{Version, escape_path};
 use mutirao_wire::places::HomeSettings;
@@ -33,6 +34,14 @@ fn files_in(home: &Path) -> BTreeMap<String, (String, Version)> {
     names.retain(|name| home.join(name).metadata().is_ok_and(|it| it.is_file() && it.len() <= MAX_FILE_BYTES));
     let mut files = BTreeMap::new();
     let mut privacy = None;
+    let mut is_public = |name: &Path| {
+        // The name alone makes such a file private, although most hold only settings.
+        if holds_variables(name) {
+            FileStamp::at(&home.join(name)).is_ok_and(|stamp| stamp.mode & 0o044 != 0)
+        } else {
+            privacy.get_or_insert_with(|| InputPrivacy::new(home, home)).judge(name).is_none()
+        }
+    };
     let mut bytes = 0;
     for name in names.into_iter().take(MAX_FILES) {
         let path = home.join(&name);
@@ -40,7 +49,7 @@ fn files_in(home: &Path) -> BTreeMap<String, (String, Version)> {
         if let Ok(text) = fs::read_to_string(&path)
             && bytes + text.len() <= MAX_BYTES
             && !text.lines().any(has_credential)
-            && privacy.get_or_insert_with(|| InputPrivacy::new(home, home)).judge(&name).is_none()
+            && is_public(&name)
         {
             bytes += text.len();
             files.insert(escape_path(&name), (text, version));
@@ -88,6 +97,19 @@ mod tests {
             "login('ghp_01234567890123456789')",
         ] {
             assert!(!is_sent(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_variables_of_r_are_sent_only_if_none_can_be_a_secret() {
+        use std::os::unix::fs::PermissionsExt;
+
+        let home = tempfile::tempdir().unwrap();
+        let file = home.path().join(".Renviron");
+        for (text, mode, is_sent) in [("TZ=UTC", 0o644, true), ("TZ=UTC", 0o600, false), ("API_KEY=a", 0o644, false)] {
+            fs::write(&file, text).unwrap();
+            fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
+            assert_eq!(files_in(home.path()).contains_key(".Renviron"), is_sent, "{text} {mode:o}");
         }
     }
 }

@@ -8,7 +8,8 @@ use std::path::{Component, Path, PathBuf};
 use std::{env, fs};
 
 use mutirao_conventions::outside_paths::{
-    PathKind, is_among_programs, is_random_name, is_temporary_directory, kind_of, system_entry, temporary_entry,
+    PathKind, holds_variables, is_among_programs, is_random_name, is_temporary_directory, kind_of, system_entry,
+    temporary_entry,
 };
 use mutirao_conventions::variables::is_listed;
 use mutirao_files::TreePath;
@@ -314,6 +315,7 @@ impl Trial<'_> {
             PathKind::Settings => Some(disk.input(path, false)),
             PathKind::Cache if self.has_failed => Some(disk.input(path, true)),
             PathKind::Credential if self.has_failed => Some(Need::new(NeedKind::Credential, path)),
+            PathKind::Credential if holds_variables(path) => Some(disk.input(path, false)),
             _ => None,
         }
     }

@@ -95,6 +95,12 @@ fn a_file_of_the_worker_must_have_the_users_content_or_else_its_time() {
 }
 
 #[test]
+fn a_missed_file_of_variables_matters_but_is_not_offered() {
+    let user = User::with(".Renviron");
+    assert_eq!(user.needs_of("~/.Renviron", &json!({"read": true}), false), "Withheld .Renviron");
+}
+
+#[test]
 fn a_write_matters_unless_it_is_temporary_or_a_cache() {
     let user = User::with("raw/a.csv");
     let written = json!({"written": true, "after": {"stamp": [1, 0, 0]}});

@@ -77,7 +77,7 @@ pub(super) fn change_time(version: &Version) -> Option<i64> {
 }
 
 /// Whether an output is still there. Another link to it, or other permissions, do not matter.
-fn is_as_left(left: &Version, now: &Version) -> bool {
+pub(super) fn is_as_left(left: &Version, now: &Version) -> bool {
     match (left, now) {
         (Version::Stamp(size, time, _), Version::Stamp(size_now, time_now, _)) => (size, time) == (size_now, time_now),
         _ => left == now,

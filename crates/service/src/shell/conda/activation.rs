@@ -50,12 +50,9 @@ pub(super) fn read(dir: &Path) -> io::Result<BTreeMap<String, String>> {
     let file_variables: Map<String, Value> = serde_json::from_str(parts.next().unwrap_or_default())?;
     let library = dir.join(PREFIX).join("lib/R/library");
     let library_text = library.display().to_string();
-    // Keep the environment's Python and R away from the machine owner's home directory. The relative paths make R read
-    // `.Rprofile` and `.Renviron` from the job's directory instead.
-    let for_r = [("R_LIBS_USER", &*library_text), ("R_PROFILE_USER", ".Rprofile"), ("R_ENVIRON_USER", ".Renviron")];
-    let for_r = if library.exists() { &for_r[..] } else { &[] };
-    let without_home = [("PYTHONNOUSERSITE", "1")].iter().chain(for_r).copied();
-    let all = without_home.chain(parts.filter_map(|part| part.split_once('=')));
+    // Keep the environment's Python and R away from the packages in the machine owner's home directory.
+    let for_r = library.exists().then_some(("R_LIBS_USER", &*library_text));
+    let all = [("PYTHONNOUSERSITE", "1")].into_iter().chain(for_r).chain(parts.filter_map(|part| part.split_once('=')));
     let mut variables = BTreeMap::new();
     variables.extend(all.map(|(name, value)| (name.to_owned(), value.to_owned())));
     if !ENVIRONMENTS.iter().any(|(name, _)| variables.contains_key(*name)) {
@@ -94,8 +91,16 @@ pub(in crate::shell) fn apply(
     let temporary = explicit_value(command, "TMPDIR").unwrap_or_else(|| env::temp_dir().into());
     let files = explicit_value(command, FILES_COPY).or_else(|| explicit_value(command, "FILES"));
     command.envs(files.iter().map(|files| (FILES_COPY, files)));
-    let root = explicit_value(command, ROOT_VARIABLE).or(files).unwrap_or_default();
-    for (name, value) in read(&dir)? {
+    let project = explicit_value(command, ROOT_VARIABLE);
+    let mut variables = read(&dir)?;
+    // Only a project's job has its user's home. These relative paths keep any other from the owner's settings for R.
+    if project.is_none() {
+        for (name, file) in [("R_PROFILE_USER", ".Rprofile"), ("R_ENVIRON_USER", ".Renviron")] {
+            variables.entry(name.to_owned()).or_insert_with(|| file.to_owned());
+        }
+    }
+    let root = project.or(files).unwrap_or_default();
+    for (name, value) in variables {
         let value = value.replace(&root_placeholder(), &root.to_string_lossy());
         let value = value.replace(&format!("{install_home}/.tmpdir"), &temporary.to_string_lossy());
         let value = OsString::from(value.replace(&install_home, &home.to_string_lossy()));
@@ -145,6 +150,10 @@ mod tests {
         apply(&dir, &mut command, None, &|name| name == "b").unwrap();
         let values = ["A", "b", "PATH", "CACHE"].map(|name| explicit_value(&command, name).unwrap());
         assert_eq!(values, ["job", "2", "/p/bin:/env/bin:/job", "/ana/cache"]);
+        assert_eq!(explicit_value(&command, "R_PROFILE_USER"), None);
+        let mut without_project = Command::new("true");
+        apply(&dir, &mut without_project, None, &|_| false).unwrap();
+        assert_eq!(explicit_value(&without_project, "R_PROFILE_USER").unwrap(), ".Rprofile");
 
         fs::rename(&record, dir.join("other")).unwrap();
         std::os::unix::fs::symlink("other", record).unwrap();

@@ -6,6 +6,7 @@
 //! If planning or mounting the view fails, nothing has run, so the command can be prepared again for the plain layout.
 //! A resident process keeps its namespace, in which its watchdog mounts each job's directory.
 
+mod account;
 mod collect;
 mod entries;
 pub(super) mod git;

@@ -29,6 +29,7 @@ use mutirao_wire::quote;
 use mutirao_wire::terminal::DirectoryId;
 use tempfile::TempDir;
 
+use super::account::{ACCOUNTS_FILE, Account};
 use super::scaffold::{Part, Scaffold};
 use super::{ProjectLayout, join, load_gpu_driver, view_failure};
 use crate::setup::{self, SetupLease};
@@ -76,6 +77,8 @@ pub(crate) struct JobPlaces {
     pub(super) dir: Option<PathBuf>,
     pub(super) places: Vec<Place>,
     pub(super) home: Option<Home>,
+    /// The worker's own home directory, if some programs still take it for the private one.
+    pub(super) account_home: Option<PathBuf>,
     /// The user's directory for which the job's own stands.
     pub(super) anchor: Option<PathBuf>,
     pub(super) is_project: bool,
@@ -353,6 +356,9 @@ impl JobPlaces {
         if is_mounted {
             site.shown.insert(path, Shown::Directory(dir.clone()));
         }
+        if self.is_project && !is_shared {
+            self.redirect_account(site, &dir, is_mounted, prepared)?;
+        }
         site.home = Some((dir, is_mounted));
         Ok(())
     }
@@ -367,6 +373,31 @@ impl JobPlaces {
             let named = Vec::from_iter(self.places.iter().filter_map(|place| Some(dir.join(home.below(&place.path)?))));
             self.scaffold.fill(dir, &origin, &|path| named.iter().any(|place| place == path))?;
             self.setup_home = Some(origin);
+        }
+        Ok(())
+    }
+
+    /// Makes the private home `dir` that of the worker's [account](super::account) too, if a view can.
+    fn redirect_account(
+        &mut self,
+        site: &mut Site<'_>,
+        dir: &Path,
+        is_mounted: bool,
+        prepared: &PreparedCommand,
+    ) -> io::Result<()> {
+        let Some(home) = &self.home else { return Ok(()) };
+        let account = Account::owning(dir);
+        let table = account.as_ref().and_then(|it| it.table_with_home(if is_mounted { &home.path } else { dir }));
+        if let Some((table, private)) = table.zip(self.private.as_ref())
+            && site.has_view
+            && prepared.sandbox().is_none()
+        {
+            let copy = private.path().join("passwd");
+            fs::write(&copy, table)?;
+            site.shown.insert(ACCOUNTS_FILE.into(), Shown::File(copy));
+        } else {
+            let own = account.map_or_else(env::home_dir, |account| account.home());
+            self.account_home = own.filter(|own| *own == home.path || !home.path.starts_with(own));
         }
         Ok(())
     }

@@ -4,6 +4,7 @@
 //! | The command has used | The report has |
 //! |---|---|
 //! | a path in its private home, or beside its directory | the user's path |
+//! | a missing path in the home of the worker's [account](super::account) | the user's path |
 //! | a named input at its own place | the input's entry in the job's directory, and any write at the user's path |
 //! | a named output | only what it has missed there, or would have changed if it had got it |
 //! | the worker's links, or what is in the user's caches or the setup's home | nothing |
@@ -56,7 +57,7 @@ impl JobPlaces {
             let seen = unescape_path(&seen);
             let real = self.behind_view(&seen);
             let private = self.users_path(&real, dir);
-            let path = private.clone().unwrap_or_else(|| seen.clone());
+            let path = private.clone().or_else(|| self.missed_in_account(&seen, &used)).unwrap_or_else(|| seen.clone());
             if let Some(version) = private.as_ref().and_then(|path| self.settings.get(path)) {
                 used.before = version.clone();
             } else if self.scaffold.has(&real) && used.names.is_none() && used.modules.is_none() && !used.is_output() {
@@ -138,6 +139,16 @@ impl JobPlaces {
             .or_else(of_input)
             .or_else(in_kept)
             .or_else(beside)
+    }
+
+    /// The user's path that a program has meant, if it has missed one in the home of the worker's account.
+    fn missed_in_account(&self, seen: &Path, used: &PathUse) -> Option<PathBuf> {
+        // The worker's `PATH` leads there too.
+        let is_program = seen.parent().is_some_and(|dir| dir.ends_with("bin") || dir.ends_with("shims"));
+        if !used.is_missed() || used.is_output() || is_program {
+            return None;
+        }
+        moved(seen, self.account_home.as_ref()?, &self.home.as_ref()?.path)
     }
 
     /// Whether a use only concerns the way to the private directories, or what earlier jobs or the setup have left.
