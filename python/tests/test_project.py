@@ -4,6 +4,7 @@ The tests with uv and pixi download packages, and run only in `.ci/run software`
 """
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -271,7 +272,7 @@ def test_a_call_says_why_it_was_not_merged_or_has_missed_a_file(has_own_path, ru
     conflict, ignored, outside, absent = run(text)[0].splitlines()
     assert 'conflicting changes to "scripts/log"' in conflict and "--" not in conflict
     assert Path("scripts/log").read_text() == "d"
-    assert ".mutiraoignore" in ignored and "add input='../../beside'" in outside and absent.startswith("[Errno 2]")
+    assert ".mutiraoignore" in ignored and re.search("add input='.*/beside'", outside) and absent.startswith("[Errno 2]")
 
 
 def test_an_update_reuses_calls_until_the_project_changes(has_own_path, run):
@@ -338,7 +339,8 @@ def test_the_advice_for_paths_outside_the_project_works(has_own_path, run, tmp_p
             with Pool(**options) as pool:
                 if not (error := pool.submit(fit, "first").exception()):
                     break
-            name, path = re.search(r"; add (\\w+)='(.*)'", str(error)).groups()
+            assert (advice := re.search(r"; add (\\w+)='(.*)'", str(error))), error
+            name, path = advice.groups()
             options[name].append(path)
         with Pool(**options) as pool:
             print(*pool.map(fit, ["first", "second"]))
@@ -368,7 +370,8 @@ def test_the_advice_for_a_temporary_directory_works(has_own_path, run):
     """
     advice, cached, saved = run(text)[0].splitlines()
     assert "'~/.cache/fit'" in advice and "add input= or output_dir=" in advice and cached == "None"
-    assert saved == "['fit']" if has_own_path else "cannot show" in saved
+    # The other account cannot enter the real directory.
+    assert saved == "['fit']" if has_own_path else saved.startswith("PermissionError")
 
 
 def test_with_one_worker_a_call_sees_the_changes_of_the_one_before_it(has_own_path, run):

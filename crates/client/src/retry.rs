@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mutirao_wire::observation::{OBSERVED_FIELD, Observation, unescape_path};
+use mutirao_wire::observation::{EXCERPT_FIELD, OBSERVED_FIELD, Observation, unescape_path};
 use mutirao_wire::{Body, JobAnswer, JobId, JobRecord, JobRef, JobView, RecordsQuery, RetryOptions, RetryRequest};
 
 use crate::Client;
@@ -37,7 +37,8 @@ pub fn outdated_by_retry<'a>(
     let mut count = 0;
     let mut paths = BTreeSet::new();
     for job in succeeded {
-        let member = job.view.result.as_ref().and_then(|result| result.member(OBSERVED_FIELD));
+        let result = job.view.result.as_ref();
+        let member = result.and_then(|it| it.member(EXCERPT_FIELD).or_else(|| it.member(OBSERVED_FIELD)));
         let report = member.and_then(|member| serde_json::from_str::<Observation>(member.as_str()).ok());
         let is_used = |path: &&PathBuf| {
             let Some(Observation { inside, is_incomplete: false, .. }) = &report else { return true };

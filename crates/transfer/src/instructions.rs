@@ -81,7 +81,7 @@ impl Transfers<'_> {
         let folder = folder_of(&job);
         let pass = TransferToken::Own(folder.clone(), lender).sign(self.transfer_key());
         // A worker keeps the caches of each user's private home, unless the job is a guest.
-        let may_have_caches = to_lender.is_none() && order.params.as_str().contains("\"project\"");
+        let may_have_caches = to_lender.is_none();
         let mut files = FileInstructions {
             after: view.after_of(&job.job_id).is_some(),
             next: successor_on.is_none() && view.has_own_inputs(&job.job_id),

@@ -166,7 +166,8 @@ def _observed_in(part: Fields) -> Fields:
         above, mark = part.get("marks", {}).get(name, ("", ()))
         if names_a_server(path := unescaped(name)):
             return False
-        if not mark or not is_within(path, above):
+        # A path in another home stands for one in ours.
+        if not mark or not is_within(path, above) or is_within(path, home) and not is_within(own_home, home):
             return True
         with contextlib.suppress(OSError, ValueError):
             # The call may have made the directory on a network disk.
@@ -174,6 +175,8 @@ def _observed_in(part: Fields) -> Fields:
         return not _disks.are_same(tuple(mark), _disks.mark_of(above))
 
     observed = part.get("observed", {})
+    home = unescaped(observed.get("surroundings", {}).get("home", os.devnull))
+    own_home = os.path.realpath(os.path.expanduser("~")) if part.get("marks") else ""
     outside = {name: used for name, used in observed.get("outside", {}).items() if counts(name)}
     return {**observed, "inside": dict(observed.get("inside", {})), "outside": outside}
 

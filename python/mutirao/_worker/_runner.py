@@ -347,6 +347,7 @@ def main() -> None:
         if not channel.is_owner():
             os._exit(0)
         time_limit.end_call()
+        place.end_call()
         has_open_outputs = place.flush_open_outputs()
         uses: list[Use] = observer.end(is_exact=bool(reads or place.top)) if is_observing else []
         if is_observing and observer.obstacle and not failure:

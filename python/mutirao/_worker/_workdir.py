@@ -130,6 +130,7 @@ class Place:
         self.top = self.base = ""
         self._is_away = self._is_own = self._is_tracing = self._may_have_copy = False
         self._seen: set[tuple[_tracing.Action, str, bool]] = set()
+        self._failed: set[str] = set()
         self._left: set[str] = set()
         self._remembered = _Part()
         self._usual_report: bytes | None = None
@@ -226,6 +227,10 @@ class Place:
                     if error.errno == errno.EROFS or not os.path.isdir(os.path.dirname(path) or "."):
                         self._observe("write", path, False, is_fatal=True)
 
+    def end_call(self) -> None:
+        """Call it before this package looks at the files that the call has used."""
+        self._failed = set(_tracing.failed)
+
     def flush_open_outputs(self) -> bool:
         """Returns whether there are any, such as a log. Later calls of this process would write to them in vain."""
         if not self._is_own:
@@ -256,14 +261,15 @@ class Place:
                 self._find_new_files()
         own = _Part()
         own.copies.update(self._copy.end_call(uses) if self._copy else ())
-        own.modules.update(name for action, name, _ in self._seen if action == "import")
+        own.modules.update(name for action, name, _ in list(self._seen) if action == "import")
         appended: list[str] = []
         for use in self._of_observer(uses):
             self._add(own, use, appended)
         for use in self._of_python(uses, is_observed):
             self._add(own, use, appended)
+            is_workers = self._is_near(use.path) or is_within(use.path, os.path.dirname(os.environ["RESIDENT_DIR"]))
             # A confined process would be blamed for a look at that directory.
-            if escaped(use.path) in own.outside and not self._is_confined and not is_within(use.path, self._root):
+            if escaped(use.path) in own.outside and not self._is_confined and not is_workers:
                 own.marks[escaped(use.path)] = nearest_directory(use.path)
         self._seen = set()
         if not own and not appended and not self._view and self._usual_report is not None:
@@ -296,10 +302,11 @@ class Place:
         """Those that belong to the call, and not to Python's own searches, which `_tracing` recognises."""
         if not uses:
             return
-        failed = self._resolved(_tracing.failed)
-        searched = failed - self._resolved({path for _, path, has_worked in self._seen if not has_worked})
-        search_path = self._resolved({os.path.abspath(entry) for entry in sys.path if isinstance(entry, str)})
-        search_path -= {self._substitute, *(path for action, path, _ in self._seen if action == "list")}
+        failed = self._resolved(self._failed)
+        searched = failed - self._resolved({path for _, path, has_worked in list(self._seen) if not has_worked})
+        entries = (os.path.join(self._root, entry) for entry in sys.path if isinstance(entry, str))
+        search_path = self._resolved(set(map(os.path.normpath, entries)))
+        search_path -= {self._substitute, *(path for action, path, _ in list(self._seen) if action == "list")}
         # A child process looks for the caller's search path, of which this process has copies.
         inherited = os.environ.get("PYTHONPATH", "").split(os.pathsep)
         for use in uses:
@@ -317,15 +324,18 @@ class Place:
     def _of_python(self, uses: list[Use], is_observed: bool) -> Iterator[Use]:
         """Those that `_tracing` has noticed, and the observer has not."""
         known = {use.path for use in uses}
-        for action, path, has_worked in sorted(self._seen, key=lambda seen: seen[2]):
+        for action, path, has_worked in sorted(self._seen.copy(), key=lambda seen: seen[2]):
             is_write = action in ("write", "append")
-            if action == "import" or has_worked and is_observed or not known.isdisjoint(self._resolved({path})):
+            # The observer does not say in which directory a write was denied.
+            is_known = (has_worked or not is_write) and not known.isdisjoint(self._resolved({path}))
+            if action == "import" or has_worked and is_observed or is_known:
                 continue
             if not has_worked:
                 # The call may have made the path, or its parent, as `Path.mkdir(parents=True)` does.
                 if not os.path.lexists(path) or not (is_write or is_observed or self._is_own):
                     missed = os.path.dirname(path) if is_write else path
-                    yield Use(missed, MISSING, MISSING, is_tested=True, is_destination=is_write)
+                    found = "denied" if is_write and os.path.isdir(missed) else MISSING
+                    yield Use(missed, found, found, is_tested=True, is_destination=is_write)
                 continue
             from .._cache._journal import digest_of_names, names_in, version_of
 
@@ -363,7 +373,7 @@ class Place:
             if use.before == MISSING and not use.is_changed:
                 part.outside[escaped(path)] = use.fields()
             return
-        is_near = self._root != self._callers and is_within(path, os.path.dirname(self._root))
+        is_near = self._is_near(path)
         is_in_home = self.has_private_home and is_within(path, os.path.expanduser("~"))
         if not is_near and not is_in_home:
             software = sys.prefix, os.path.join(self._setup, "lib"), os.path.join(self._setup, "site")
@@ -378,6 +388,10 @@ class Place:
                     return
         part.outside[escaped(path)] = (use._replace(names=0) if is_near and use.names else use).fields()
         appended += [path] if use.is_appended and use.is_changed else []
+
+    def _is_near(self, path: str) -> bool:
+        """Whether it stands for a path in the caller's directory, or for one that `..` leads to from there."""
+        return is_within(path, self._root if self._root == self._callers else os.path.dirname(self._root))
 
     def _add_inside(self, part: _Part, use: Use, appended: list[str]) -> None:
         name = os.path.relpath(use.path, self._root).replace(os.sep, "/")

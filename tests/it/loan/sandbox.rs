@@ -365,7 +365,8 @@ fn every_hidden_denial_is_named_when_the_job_cannot_be_rerun() {
             ("python3 -c 'import os; os.setxattr(\".\", \"user.a\", b\"\")'", "setxattr"),
             (connect, "a connection"),
         ] {
-            let errors = output_of("", line);
+            // The observer would send the job home for a file that its user has.
+            let errors = output_of(if named == "private/sh" { "--plain" } else { "" }, line);
             assert!(errors.contains(WARNING) && errors.contains(named), "{mode}: {line}: {errors}");
         }
         let errors = output_of("", &format!("cat /proc/{}/fd/77", fixture.worker.id()));
@@ -486,7 +487,7 @@ fn a_denial_is_named_whatever_becomes_of_a_guest_that_cannot_be_rerun() {
 
 #[test]
 #[ignore = "needs Landlock and python3: .ci/run ignored"]
-fn a_guest_is_warned_only_about_settings_that_its_user_has() {
+fn a_guest_goes_home_only_for_settings_that_its_user_has() {
     for mode in MODES {
         let fixture = SandboxFixture::start(mode, "newest", "");
         for file in [".config/tool.conf", ".cache/tool", ".unread"] {
@@ -494,15 +495,18 @@ fn a_guest_is_warned_only_about_settings_that_its_user_has() {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, "a").unwrap();
         }
-        let errors_of = |line: &str| {
-            exits(0, fixture.submit(&fixture.borrower, "", &format!("{line}; true")).env("HOME", fixture.path("user")))
-                .1
+        let submit = |line: &str| {
+            let mut submit = fixture.submit(&fixture.borrower, "", &format!("{line}; true"));
+            submit.env("HOME", fixture.path("user"));
+            submit
         };
-        // Without namespaces, the sandbox does not see a mere test for a file.
-        let look = if mode == "plain" { "cat ~/.config/tool.conf 2>&-" } else { "test -f ~/.config/tool.conf" };
-        assert!(errors_of(look).contains("~/.config/tool.conf"), "{mode}");
-        let errors = errors_of("cat ~/.cache/tool ~/.other 2>&-; mkdir -p ~/.config/new; echo $UNKNOWN; python3 -c 0");
-        assert!(!errors.contains("warning"), "{mode}: {errors}");
+        let (_, errors) =
+            exits(0, &mut submit("cat ~/.cache/tool ~/.other 2>&-; mkdir -p ~/.config/new; python3 -c 0"));
+        assert!(!errors.contains("warning") && !errors.contains("again"), "{mode}: {errors}");
+        let waiting = TestProcess::spawn(&mut submit("test -f ~/.config/tool.conf"));
+        crate::support::wait_until("the job to go home", || {
+            waiting.stderr.text().contains("running again in this lab")
+        });
     }
 }
 

@@ -126,7 +126,9 @@ fn a_setup_has_the_home_and_paths_of_its_jobs_which_fail_if_it_has_lacked_a_file
 fn a_setup_lacks_what_lies_beside_the_project_even_on_the_users_disk() {
     let lab = Lab::start(true, "ana");
     let line = ["cat ../raw/a > all; true", "cat all ~/raw/a ~/none; true #", ":::", "1"];
-    assert!(exits(1, &mut lab.command("each --project --setup", &line)).1.contains("--input ../raw"));
+    assert!(exits(1, &mut lab.command("each --project --setup", &line)).1.contains("ana/raw, or --discard"));
+    let mut advised = lab.command("each --project --input TOP/ana/raw --setup", &line);
+    assert_eq!(exits(0, &mut advised).0, "ana/raw/a\nana/raw/a\n");
 }
 
 #[test]

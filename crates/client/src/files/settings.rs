@@ -37,7 +37,7 @@ fn files_in(home: &Path) -> BTreeMap<String, (String, Version)> {
     let mut is_public = |name: &Path| {
         // The name alone makes such a file private, although most hold only settings.
         if holds_variables(name) {
-            FileStamp::at(&home.join(name)).is_ok_and(|stamp| stamp.mode & 0o044 != 0)
+            FileStamp::at(home.join(name)).is_ok_and(|stamp| stamp.mode & 0o044 != 0)
         } else {
             privacy.get_or_insert_with(|| InputPrivacy::new(home, home)).judge(name).is_none()
         }

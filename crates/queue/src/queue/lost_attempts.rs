@@ -39,7 +39,10 @@ pub(super) fn has_shared_directory(params: &Json, options: Option<&JobOptions>) 
     let has_files = |it: &JobOptions| {
         it.files.as_ref().is_some_and(|set| !is_optional(set.as_str())) || it.after.is_some() || it.checkpoint.is_some()
     };
-    let is_command = || ["line", "command"].iter().any(|name| params.member(name).is_some());
+    let is_command = || {
+        let spec = CommandSpec::parse(params);
+        spec.line.is_some() || !spec.command.is_empty()
+    };
     CommandSummary::of(params).specifies_dir
         || !options.is_some_and(has_files) && !may_have_setup(params) && is_command()
         || may_be_resident(params) && CommandSpec::parse(params).resident.is_some_and(|it| !it.has_outputs)

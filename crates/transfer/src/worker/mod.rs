@@ -166,7 +166,7 @@ impl Transfers<'_> {
         let set = instructions.set.as_str();
         let scope = instructions.scope.as_ref().map(ToString::to_string);
         let mut workspace = Workspace::new(self.files.scratch.join(nonce()), instructions.max_bytes);
-        // The owner is absent if the master has found no setup or project in the parameters. No two users share a set either.
+        // The owner is absent for a guest without a setup. No two users share a set either.
         let user = || {
             instructions
                 .owner

@@ -53,7 +53,7 @@ pub(super) fn is_incidental(path: &Path, used: &PathUse, now: &Version, job: &Jo
 /// Whether a file of a conda environment differs only in its change time, and no package was installed there since the
 /// job. Environments share their files as hard links, so creating any other one changes that time.
 fn is_relinked(path: &Path, used: &PathUse, now: &Version, job: &JobUses) -> bool {
-    let packages = || path.ancestors().find_map(|dir| FileStamp::at(&dir.join("conda-meta")).ok());
+    let packages = || path.ancestors().find_map(|dir| FileStamp::at(dir.join("conda-meta")).ok());
     matches!(now, Version::Stamp(..))
         && is_as_left(&used.before, now)
         && packages().is_some_and(|packages| nanoseconds_of(packages.last_change()) < job.since)

@@ -17,6 +17,9 @@ use serde_json::{Map, Value};
 use super::PREFIX;
 use crate::set_unless_given;
 
+/// Where an environment that has R keeps its packages.
+const R_LIBRARY: &str = "lib/R/library";
+
 const MAX_RECORD_BYTES: u64 = 128 << 10;
 
 /// Prefixes of the worker's variables that would mix the machine owner's software into the environment.
@@ -48,7 +51,7 @@ pub(super) fn read(dir: &Path) -> io::Result<BTreeMap<String, String>> {
     let record = read_record(&dir.join("activation"))?;
     let mut parts = record.split('\0');
     let file_variables: Map<String, Value> = serde_json::from_str(parts.next().unwrap_or_default())?;
-    let library = dir.join(PREFIX).join("lib/R/library");
+    let library = dir.join(PREFIX).join(R_LIBRARY);
     let library_text = library.display().to_string();
     // Keep the environment's Python and R away from the packages in the machine owner's home directory.
     let for_r = library.exists().then_some(("R_LIBS_USER", &*library_text));
@@ -94,7 +97,8 @@ pub(in crate::shell) fn apply(
     let project = explicit_value(command, ROOT_VARIABLE);
     let mut variables = read(&dir)?;
     // Only a project's job has its user's home. These relative paths keep any other from the owner's settings for R.
-    if project.is_none() {
+    let has_r = dir.join(PREFIX).join(R_LIBRARY).exists();
+    if has_r && project.is_none() {
         for (name, file) in [("R_PROFILE_USER", ".Rprofile"), ("R_ENVIRON_USER", ".Renviron")] {
             variables.entry(name.to_owned()).or_insert_with(|| file.to_owned());
         }
@@ -119,7 +123,7 @@ pub(in crate::shell) fn apply(
     for name in env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
         let is_owner_variable =
             OWNER_PREFIXES.split(' ').any(|start| name.starts_with(start)) && name != "PYTHONUNBUFFERED";
-        let is_for_other_r = name.starts_with("R_") && !dir.join(PREFIX).join("lib/R/library").exists();
+        let is_for_other_r = name.starts_with("R_") && !has_r;
         if is_owner_variable && !is_for_other_r && explicit_value(command, &name).is_none() {
             command.env_remove(name);
         }
@@ -152,6 +156,9 @@ mod tests {
         assert_eq!(values, ["job", "2", "/p/bin:/env/bin:/job", "/ana/cache"]);
         assert_eq!(explicit_value(&command, "R_PROFILE_USER"), None);
         let mut without_project = Command::new("true");
+        apply(&dir, &mut without_project, None, &|_| false).unwrap();
+        assert_eq!(["R_PROFILE_USER", "R_LIBS_USER"].map(|name| explicit_value(&without_project, name)), [None, None]);
+        fs::create_dir_all(dir.join(PREFIX).join(R_LIBRARY)).unwrap();
         apply(&dir, &mut without_project, None, &|_| false).unwrap();
         assert_eq!(explicit_value(&without_project, "R_PROFILE_USER").unwrap(), ".Rprofile");
 

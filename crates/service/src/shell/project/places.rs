@@ -260,6 +260,10 @@ impl PreparedCommand {
             let caches = places.caches.iter().flat_map(|(dir, _)| CACHES.map(|name| dir.join(name)));
             sandbox_dirs.spec.writable.extend(caches);
             places.setup_home.iter().for_each(|dir| sandbox_dirs.spec.allow_read(dir));
+            if !is_job {
+                // The sandbox shows the links in its workspace, which are beside the setup's directory.
+                sandbox_dirs.spec.workspace = dir.parent().map(Path::to_owned);
+            }
         }
         places.set_variables(&site, self);
         self.places = Arc::new(JobPlaces { shown: site.shown, dir: Some(dir), ..places });
@@ -389,7 +393,7 @@ impl JobPlaces {
         let account = Account::owning(dir);
         let table = account.as_ref().and_then(|it| it.table_with_home(if is_mounted { &home.path } else { dir }));
         if let Some((table, private)) = table.zip(self.private.as_ref())
-            && site.has_view
+            && site.has_own_path
             && prepared.sandbox().is_none()
         {
             let copy = private.path().join("passwd");
