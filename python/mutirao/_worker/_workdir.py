@@ -11,6 +11,7 @@ import functools
 import json
 import os
 import re
+import shutil
 import sys
 import tempfile
 from collections.abc import Collection, Iterator
@@ -307,15 +308,13 @@ class Place:
         entries = (os.path.join(self._root, entry) for entry in sys.path if isinstance(entry, str))
         search_path = self._resolved(set(map(os.path.normpath, entries)))
         search_path -= {self._substitute, *(path for action, path, _ in list(self._seen) if action == "list")}
-        # A child process looks for the caller's search path, of which this process has copies.
-        inherited = os.environ.get("PYTHONPATH", "").split(os.pathsep)
         for use in uses:
             if self._is_whole and self._root != self._callers and use.path not in failed and " " in use.before:
                 self._observe_root("read", use.path, True)
             if use.is_changed or use.names is not None and use.path not in search_path:
                 yield use
             elif use.before in (MISSING, "denied") and use.is_input and use.path not in searched:
-                yield from () if any(is_within(entry, use.path) for entry in inherited) else [use]
+                yield from () if _is_search_for_code(use.path) else [use]
 
     def _resolved(self, paths: set[str]) -> set[str]:
         # A confined process would be blamed for a look at the directories above.
@@ -417,6 +416,14 @@ class Place:
         places = {place: os.path.join(copies, re.split(r"[/\\]", place)[-1]) for place in self._modules}
         meant = [place for place in places if is_within(use.path, places[place])] or places
         return {os.path.normpath(_moved(use.path, places[place], place)) for place in meant}
+
+
+def _is_search_for_code(path: str) -> bool:
+    """Whether a child has looked for one of the caller's programs or modules, and has found the worker's stand-in."""
+    # An entry of `PATH` may have a link into another such directory.
+    if os.path.dirname(path) in os.get_exec_path() or os.path.dirname(path).endswith("/bin"):
+        return shutil.which(os.path.basename(path)) is not None
+    return any(is_within(entry, path) for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep))
 
 
 def _moved(path: str, here: str, there: str) -> str:

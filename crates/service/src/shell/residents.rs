@@ -10,6 +10,7 @@
 
 #[cfg(target_os = "linux")]
 mod ahead;
+mod idle;
 mod inputs;
 mod observed;
 
@@ -35,6 +36,7 @@ use serde::Serialize;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use self::idle::{IDLE_TIMEOUT, IdlePolicy};
 use self::inputs::MovedInputs;
 use super::denial::{self, DenialScanner};
 use super::outputs::MAX_KEPT_BYTES;
@@ -51,12 +53,6 @@ use crate::{Context, Failure};
 /// The largest answer that is included in the result; a longer one is written to the file `output`. In Base64, this
 /// size leaves space for the tails of both streams.
 const MAX_INLINE_BYTES: u64 = 18 << 10;
-
-/// An idle process is stopped after this long, unless its first job set a different timeout.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A sandboxed process must not hold the machine owner's memory for longer than this without a job.
-const MAX_SANDBOXED_IDLE: Duration = Duration::from_secs(600);
 
 /// The type letters of all valid frames.
 const FRAME_TYPES: &str = "AOERFLNU";
@@ -151,31 +147,6 @@ pub(crate) struct SentJob {
     #[cfg(target_os = "linux")]
     is_written: bool,
     busy: Arc<()>,
-}
-
-/// How long a process waits for another job.
-enum IdlePolicy {
-    For(Duration),
-    WhileExists(PathBuf),
-}
-
-impl IdlePolicy {
-    fn of(resident: &ResidentRequest, is_sandboxed: bool) -> IdlePolicy {
-        let time = resident.idle_ms.map_or(IDLE_TIMEOUT, Duration::from_millis);
-        match &resident.while_exists {
-            _ if is_sandboxed => IdlePolicy::For(time.min(MAX_SANDBOXED_IDLE)),
-            Some(path) if Path::new(path).exists() => IdlePolicy::WhileExists(path.into()),
-            _ => IdlePolicy::For(time),
-        }
-    }
-
-    fn left_after(&self, idle: Duration) -> Duration {
-        match self {
-            IdlePolicy::For(time) => time.saturating_sub(idle),
-            IdlePolicy::WhileExists(path) if path.exists() => Duration::MAX,
-            IdlePolicy::WhileExists(_) => Duration::ZERO,
-        }
-    }
 }
 
 /// The state in which a job has left its process.
@@ -808,23 +779,4 @@ fn result_of_reply(
         super::observed::report(observation, None, &mut outcome, outputs.context);
     }
     outcome
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_an_unsandboxed_process_gets_the_idle_timeout_that_its_job_asks_for() {
-        let hour = Duration::from_secs(3600);
-        let dir = TempDir::new().unwrap();
-        let while_exists = Some(dir.path().display().to_string());
-        let resident = ResidentRequest { idle_ms: Some(3_600_000), while_exists, ..ResidentRequest::default() };
-        assert!(IdlePolicy::of(&resident, true).left_after(MAX_SANDBOXED_IDLE).is_zero());
-        let idle_policy = IdlePolicy::of(&resident, false);
-        assert!(!idle_policy.left_after(2 * hour).is_zero());
-        drop(dir);
-        assert!(idle_policy.left_after(Duration::ZERO).is_zero());
-        assert_eq!(IdlePolicy::of(&resident, false).left_after(Duration::ZERO), hour);
-    }
 }
