@@ -272,7 +272,8 @@ def test_a_call_says_why_it_was_not_merged_or_has_missed_a_file(has_own_path, ru
     conflict, ignored, outside, absent = run(text)[0].splitlines()
     assert 'conflicting changes to "scripts/log"' in conflict and "--" not in conflict
     assert Path("scripts/log").read_text() == "d"
-    assert ".mutiraoignore" in ignored and re.search("add input='.*/beside'", outside) and absent.startswith("[Errno 2]")
+    assert ".mutiraoignore" in ignored and re.search("add input='.*/beside'", outside)
+    assert absent.startswith("[Errno 2]")
 
 
 def test_an_update_reuses_calls_until_the_project_changes(has_own_path, run):
