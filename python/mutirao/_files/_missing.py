@@ -24,7 +24,7 @@ from .._cluster._bridge import Bridge, Fields
 from .._code import _sources
 from .._console import note
 from .._errors import JobError, RemoteError, name_of, remote_error
-from .._worker._observer import escaped, unescaped
+from .._worker._observer import MISSING, escaped, unescaped
 from .._worker._workdir import is_within, names_a_server
 from . import _disks, _root
 from ._copies import Look, fingerprint_of
@@ -53,6 +53,8 @@ class Lack(NamedTuple):
     is_certain: bool = True
     # The keyword argument that supplies it in a project, if there is one.
     keyword: str = ""
+    # The file that the call has missed, if `path` is a directory around it.
+    missed: str = ""
 
 
 class Home:
@@ -203,7 +205,10 @@ def _lack_in(answer: Fields, observed: Fields) -> Lack:
     is_file = os.path.basename(answer["PATH"]) in map(os.path.basename, files)
     name = {"output": "" if is_file else "output_dir"}.get(answer["OPTION"], answer["OPTION"])
     keyword = f"{name}={unescaped(answer['TYPED'])!r}" if name else ""
-    return Lack(path, "output" if answer["IS_OUTPUT"] else "input", answer["REPORT"] > 0, answer["IS_CERTAIN"], keyword)
+    absent = (unescaped(name) for name, used in observed["outside"].items() if used.get("before", MISSING) == MISSING)
+    missed = next((it for it in absent if is_within(it, path) and not names_a_server(it) and os.path.exists(it)), "")
+    kind = "output" if answer["IS_OUTPUT"] else "input"
+    return Lack(path, kind, answer["REPORT"] > 0, answer["IS_CERTAIN"], keyword, missed)
 
 
 def _remedy(report: Fields, root: str) -> str:
@@ -312,7 +317,7 @@ def refusal(report: Fields, error: BaseException | None, root: str) -> BaseExcep
     text = {
         "copy": f"the worker's copy of {lacks.path!r} differs from yours; update it, or {how}",
         "output": f"the call writes to {lacks.path!r}, which would stay on its worker; {how}",
-    }.get(lacks.kind, f"the call could not find {lacks.path!r}; {how}")
+    }.get(lacks.kind, f"the call could not find {lacks.missed or lacks.path!r}; {how}")
     if isinstance(error, (OSError, ImportError)):
         name = error.name if isinstance(error, RemoteError) else name_of(type(error))
         refused: BaseException = remote_error(str(name), text)
