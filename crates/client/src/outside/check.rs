@@ -93,7 +93,7 @@ pub(super) struct CheckState {
     withheld: HashSet<JobId>,
     /// What the job that was judged last has written elsewhere, and has among its outputs.
     kept: Vec<KeptOutput>,
-    /// Those of each job that the user has agreed to save.
+    /// For each job, the outputs that the user has agreed to save.
     agreed: HashMap<JobId, Vec<KeptOutput>>,
     needs_lab: bool,
     has_refused: bool,

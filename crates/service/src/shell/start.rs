@@ -51,7 +51,7 @@ pub(super) struct PreparedCommand {
     pub(super) inherited: Option<InheritedVariables>,
     /// Whether the client gets the observer's report. A command that is only guarded has none.
     pub(super) is_reported: bool,
-    /// Whether nothing tells if the command's directory is the user's or a copy, as on sshfs.
+    /// Whether the worker cannot tell the user's directory from a copy of it, as on sshfs.
     pub(super) may_be_in_copy: bool,
     /// Whether the client has asked for no report, and gets only the paths that the command has missed.
     pub(super) reports_only_misses: bool,

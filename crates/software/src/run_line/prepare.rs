@@ -46,7 +46,7 @@ impl RunLine {
         Ok(found.ok_or_else(|| io::Error::other("there is no pixi.toml here or above"))?.path().to_owned())
     }
 
-    /// Makes this the line of one environment of its pixi project.
+    /// Selects a pixi environment, and translates its tasks for the launcher.
     pub(crate) fn choose_pixi_environment(&mut self, name: &str) -> io::Result<()> {
         let path = self.manifest()?;
         let text = crate::conda::environment_file::read_text(&path)?;

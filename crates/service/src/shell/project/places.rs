@@ -77,7 +77,7 @@ pub(crate) struct JobPlaces {
     pub(super) dir: Option<PathBuf>,
     pub(super) places: Vec<Place>,
     pub(super) home: Option<Home>,
-    /// The worker's own home directory, if some programs still take it for the private one.
+    /// The worker's own home directory, if programs that ignore `HOME` would use it instead of the private one.
     pub(super) account_home: Option<PathBuf>,
     /// The user's directory for which the job's own stands.
     pub(super) anchor: Option<PathBuf>,
@@ -102,8 +102,9 @@ pub(crate) struct JobPlaces {
 struct Site<'a> {
     workspace: &'a Workspace,
     role: Role<'a>,
-    /// The command's directory, and where it sees that.
+    /// The command's directory on the worker.
     dir: PathBuf,
+    /// The path at which the command sees that directory.
     seen: &'a Path,
     scratch: &'a Path,
     has_view: bool,

@@ -47,7 +47,7 @@ impl ResidentJob<'_> {
 }
 
 impl ResidentProcess {
-    /// Whether the process is killed before it repeats an edit, which is right only for the job that has started it.
+    /// Whether the observer would kill the process for repeating an edit. Such a process must serve no other job.
     pub(super) fn is_guarded(&self) -> bool {
         self.prepared.observer.as_ref().is_some_and(|observer| observer.guards_since.is_some())
     }
