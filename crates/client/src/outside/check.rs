@@ -264,9 +264,9 @@ impl CheckState {
         };
         let outputs = self.links.outputs_of(master, &job.job_id, Some(result));
         let Some(observation) = outputs.observation()? else { return Ok(Vec::new()) };
-        // A plain guest reports only its misses. If it has failed, its master has already run it in the lab unless no
-        // worker there can, so a repeat would wait for ever.
-        if has_failed && observation.is_incomplete && is_from_neighbour(result) == Some(true) {
+        // The master has already run a failed guest in the lab unless no worker there can, so a repeat would wait for
+        // ever.
+        if has_failed && is_from_neighbour(result) == Some(true) {
             return Ok(Vec::new());
         }
         let origin = self.origin_of(&job.job_id);

@@ -34,6 +34,8 @@ const INSTALLATION_DIRECTORIES: &str = "opt share .*";
 /// A path that is more `..` than this from the job's directory is taken for an absolute one.
 const MAX_LEVELS_UP: usize = 3;
 
+const SECOND: i64 = 1_000_000_000;
+
 /// The user's side of a job.
 #[derive(Clone, Debug)]
 pub struct UserDisk {
@@ -263,15 +265,19 @@ impl Trial<'_> {
         let directories = &self.observation.surroundings.directories;
         let mut levels = seen.ancestors().zip(own.ancestors());
         let nearest = levels.find_map(|(seen, own)| Some((*directories.get(&escape_path(seen))?, own)));
-        let is_same = nearest.and_then(|(theirs, own)| directory_id(own)?.is_same(theirs));
-        // Some file systems have no stable ids, and only show that a file is the same.
+        let ids = nearest.and_then(|(theirs, own)| Some((directory_id(own)?, theirs)));
         let last = used.after.as_ref().unwrap_or(&used.before);
-        used.before != Version::Denied
-            && is_same.unwrap_or_else(|| {
-                matches!(last, Version::Stamp(..) | Version::Directory)
-                    && used.is_output()
-                    && current_version(own) == *last
-            })
+        let shows_write = || match (last, current_version(own)) {
+            // Such a mount may drop the fractions of times, and another job may have written since.
+            (Version::Stamp(_, time, _), Version::Stamp(_, own_time, _)) if ids.is_some() => {
+                own_time / SECOND >= time / SECOND
+            }
+            (Version::Stamp(..) | Version::Directory, now) => now == *last,
+            _ => false,
+        };
+        // Some file systems have no stable ids, and only show that a write has arrived.
+        let is_same = ids.and_then(|(own, theirs)| own.is_same(theirs));
+        used.before != Version::Denied && is_same.unwrap_or_else(|| used.is_output() && shows_write())
     }
 
     /// Whether the job may have found something else than in the user's terminal. No content is compared.
@@ -357,7 +363,6 @@ impl Trial<'_> {
 
 /// Whether the file that a job has read is known to equal the user's: by its checksum, or else by its size and time.
 fn is_copy(own: &Path, used: &PathUse) -> bool {
-    const SECOND: i64 = 1_000_000_000;
     let Version::Stamp(size, time, _) = used.before else { return false };
     let real = canonical(own);
     let version = current_version(&real);

@@ -168,3 +168,23 @@ fn neither_a_credential_nor_the_whole_home_is_offered_however_a_report_spells_it
     let inside = json!({"inside": {"../raw/a.csv": used, "~/raw/a.csv": used}});
     assert_eq!(user.needs(&user.report(&inside), true), "");
 }
+
+#[test]
+fn on_a_mount_without_stable_ids_the_files_tell_a_copy_from_the_users_directory() {
+    let user = User::with("study/out.txt");
+    let mount = json!({"boot": 1, "device": 1, "inode": 1, "origin": 1, "mount": "opaque"});
+    let needs = |name: &str, used: Value| {
+        let report =
+            json!({"outside": {format!("~/study/{name}"): used}, "surroundings": {"directories": {"~/study": mount}}});
+        user.needs(&user.report(&report), false)
+    };
+    let script = user.home.join("study/fit.py");
+    let read = |checksum| json!({"before": {"stamp": [2, 0, 0]}, "read": true, "checksum": checksum});
+    assert_eq!(needs("fit.py", read(content_checksum(&script, &version_at(&script)))), "");
+    assert_eq!(needs("fit.py", read(Some(7))), "Input study/fit.py");
+    let now = mutirao_os::FileStamp::at(&user.home.join("study/out.txt")).unwrap().modified_nanoseconds();
+    let written = |time: i64| json!({"written": true, "after": {"stamp": [1, time, 0]}});
+    assert_eq!(needs("out.txt", written(now / 1_000_000_000 * 1_000_000_000)), "");
+    assert_eq!(needs("out.txt", written(now + 2_000_000_000)), "Output study/out.txt");
+    assert_eq!(needs("new.txt", written(now)), "Output study/new.txt");
+}

@@ -309,7 +309,8 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
             .outside
             .extend(missed.into_iter().map(|path| (escape_path(&path), PathUse { read: true, ..PathUse::default() })));
         if prepared.reports_only_misses {
-            observed::keep_misses(&mut observation);
+            let copy = if prepared.may_be_in_copy { command.get_current_dir() } else { None };
+            observed::keep_misses(&mut observation, copy);
         }
         observed::report(observation, Some(prepared), &mut outcome, context);
     }

@@ -63,10 +63,15 @@ pub(super) fn obstruction(findings: &ObserverFindings) -> Option<String> {
     Some(format!("{why}, which does not work while the job's files are observed; add --plain"))
 }
 
-/// Reduces a report to the outside paths that the command has looked for in vain.
-pub(super) fn keep_misses(observation: &mut Observation) {
+/// Reduces a report to the outside paths that the command has looked for in vain, and to the files that it has read or
+/// changed in a directory that may be a `copy`. Other jobs change the listings there.
+pub(super) fn keep_misses(observation: &mut Observation, copy: Option<&Path>) {
     observation.inside.clear();
-    observation.outside.retain(|_, used| used.is_missed() && !used.is_output());
+    observation.outside.retain(|path, used| {
+        let is_in_copy = copy.is_some_and(|dir| unescape_path(path).starts_with(dir));
+        let is_file = matches!(used.after.as_ref().unwrap_or(&used.before), Version::Stamp(..));
+        used.is_missed() && !used.is_output() || is_in_copy && is_file
+    });
     observation.is_incomplete = true;
 }
 

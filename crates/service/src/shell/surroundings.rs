@@ -30,7 +30,8 @@ impl PreparedCommand {
     pub(super) fn add_checksums(&self, Observation { outside, surroundings, .. }: &mut Observation) {
         let home = surroundings.home.as_deref().map(unescape_path);
         // A command without a private directory runs in the user's own.
-        let shared = if surroundings.root.is_some() { None } else { self.command.get_current_dir() };
+        let is_users = surroundings.root.is_none() && !self.may_be_in_copy;
+        let shared = if is_users { self.command.get_current_dir() } else { None };
         let mut files = Vec::from_iter(outside.iter_mut().filter_map(|(path, used)| match used.before {
             Version::Stamp(size, ..) if used.read && !used.is_output() => Some((size, unescape_path(path), used)),
             _ => None,
