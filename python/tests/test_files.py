@@ -122,6 +122,22 @@ def test_a_call_does_not_use_an_old_copy_of_the_project(nodes, tmp_path, tmp_pat
         assert set(pool.map(lambda _: Path("data/a.csv").read_text(), range(6))) == {"newer"}
 
 
+@in_labs
+def test_a_call_does_not_use_another_version_of_an_outside_file(nodes, tmp_path, tmp_path_factory, monkeypatch):
+    ours, theirs = (tmp_path_factory.mktemp(name) for name in ("ours", "theirs"))
+    for top, text in (ours, "new"), (theirs, "old"):
+        (top / "same.csv").write_text("same")
+        (top / "other.csv").write_text(text)
+    os.utime(theirs / "same.csv", (0, 0))
+    master = nodes.master("master")
+    mounts = f'mount --bind {theirs} {ours}; mount -t tmpfs none {tmp_path}; exec "$@"'
+    nodes.worker(master, "far", "--slots=1", through=["unshare", "-rm", "sh", "-ec", mounts, "sh"])
+    monkeypatch.setenv("NODE_TO", master.address)
+    with mutirao.Executor() as pool:
+        assert pool.submit((ours / "same.csv").read_text).result() == "same"
+        assert str(ours) in str(pool.submit((ours / "other.csv").read_text).exception())
+
+
 def test_a_call_makes_a_folder_whose_parent_only_the_caller_has(cluster):
     with mutirao.Executor(output_dir=".") as pool:
         pool.submit(Path("data/new").mkdir, parents=True).result()

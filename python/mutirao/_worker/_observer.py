@@ -34,6 +34,8 @@ class Use(NamedTuple):
     modules: int | None = None
     # Whether the path was missing, and a write below it has failed.
     is_destination: bool = False
+    # Stands for the content of a data file that was only read.
+    checksum: int | None = None
 
     @property
     def is_input(self) -> bool:
@@ -51,7 +53,8 @@ class Use(NamedTuple):
         fields: dict[str, Any] = {name: True for name, is_set in flags.items() if is_set}
         versions = {"before": self.before != MISSING and self.before, "after": self.is_changed and self.after}
         fields.update({name: _value_of(version) for name, version in versions.items() if version})
-        return fields if self.names is None else {**fields, "names": self.names}
+        numbers = {"names": self.names, "checksum": self.checksum}
+        return {**fields, **{name: number for name, number in numbers.items() if number is not None}}
 
 
 class Observer:
@@ -153,4 +156,5 @@ def _use_of(start: str, name: str, fields: dict[str, Any]) -> Use:
     read, tested, appended, written = (name in fields for name in ("read", "tested", "appended", "written"))
     path = os.path.normpath(os.path.join(start, unescaped(name)))
     listings = fields.get("names"), fields.get("modules")
-    return Use(path, before, after, read, tested, appended, written, *listings, "destination" in fields)
+    others = "destination" in fields, fields.get("checksum")
+    return Use(path, before, after, read, tested, appended, written, *listings, *others)

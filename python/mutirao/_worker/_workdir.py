@@ -34,6 +34,9 @@ Terms = tuple[Optional[_disks.Mark], bool, Optional[str]]
 # A process may cache what it has made without a file, so its looks count for its later calls. It ends after this many.
 _MAX_REMEMBERED = 1000
 
+# Of the files that it has read, only the first ones count. A process keeps its settings and tables, not all its data.
+_MAX_REMEMBERED_READS = 50
+
 _OF_THE_SYSTEM = re.compile(r"/(etc|proc|sys|dev(?!/shm/)|run(?!/media/)|usr|lib\w*|s?bin|System|Library)(/|$)|/tmp$")
 
 # The id of a directory that is certainly not the caller's.
@@ -292,7 +295,10 @@ class Place:
         earlier = self._remembered
         # The next call may get a newer copy of the project.
         earlier.inside.update({} if self._is_whole else own.inside)
-        earlier.outside.update((path, fields) for path, fields in own.outside.items() if "after" not in fields)
+        for path, fields in own.outside.items():
+            is_read = "read" in fields and isinstance(fields.get("before"), dict)
+            if "after" not in fields and not (is_read and len(earlier.outside) >= _MAX_REMEMBERED_READS):
+                earlier.outside[path] = fields
         above = {path for name in own.outside for path in (name, *map(str, PurePosixPath(name).parents))}
         earlier.directories.update((path, it) for path, it in own.directories.items() if path in above)
         earlier.marks.update((path, it) for path, it in own.marks.items() if path in earlier.outside)
@@ -315,6 +321,14 @@ class Place:
                 yield use
             elif use.before in (MISSING, "denied") and use.is_input and use.path not in searched:
                 yield from () if _is_search_for_code(use.path) else [use]
+            elif use.is_read and " " in use.before and self._may_be_other_version(use.path):
+                yield use
+
+    def _may_be_other_version(self, path: str) -> bool:
+        """Whether only the bridge can tell if a file that was read is the caller's."""
+        is_compared = self._copy is not None and self._copy.has(path)
+        is_sent = any(top and is_within(path, top) for top in (self._root, self.top, self.of_worker))
+        return not is_compared and not is_sent and not is_of_machine(path)
 
     def _resolved(self, paths: set[str]) -> set[str]:
         # A confined process would be blamed for a look at the directories above.

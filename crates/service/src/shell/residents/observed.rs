@@ -62,6 +62,7 @@ impl ResidentProcess {
             if job.has_places() {
                 use_users_paths(&mut observation, job.context);
             }
+            self.prepared.add_checksums(&mut observation);
             let Observation { inside, outside, is_incomplete, surroundings } = observation;
             json!({
                 "ROOT": observer.root, "INSIDE": inside, "OUTSIDE": outside, "INCOMPLETE": is_incomplete,
