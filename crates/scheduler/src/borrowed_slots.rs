@@ -110,7 +110,7 @@ impl Scheduler {
         while let Some(offer) = slots.next_offer() {
             let job = self.job_for_offer((queue, farm), slots, offer, now).or_else(|| {
                 let job = self.matcher(queue, farm).takeover_for(slots, offer, now);
-                job.inspect(|job| queue.revoke_attempt(*job, now))
+                job.inspect(|job| _ = queue.revoke_attempt(*job, now))
             });
             let started =
                 job.and_then(|job| Some((job, queue.job(job)?.class(), queue.start(job, offer.worker(), now)?)));

@@ -19,6 +19,8 @@ pub(crate) enum PlacementDecision {
     /// Take the job `revoked` away from a worker that is still fetching its files, and start `job` on `worker`. The two
     /// jobs are usually the same.
     TakeOver { revoked: JobNumber, job: JobNumber, worker: WorkerKey },
+    /// Requeue these jobs, which only wait for an installation on `worker`, and start `job` in their place.
+    Displace { revoked: Vec<JobNumber>, job: JobNumber, worker: WorkerKey },
     /// Start nothing in this worker's free slot, because it has just been offered to another master.
     Lend(WorkerKey),
     /// Stop this job's speculative attempt, because a waiting job can use its slot.
@@ -83,12 +85,14 @@ impl Scheduler {
         self.constraints.prune_reservations(queue, farm);
         // 1. A starved job, which has been passed over too often, goes first. Otherwise fair share and priority choose
         // among the jobs that fit. Jobs with a GPU come first, and large jobs that are passed over get reservations.
+        // Jobs that would only wait for an installation come last.
         let starved = self.constraints.starved_turn(queue, farm);
         let Some(turn) = starved.or_else(|| self.constraints.next_turn(queue, farm)) else {
             return self.make_room(queue, farm, others, now);
         };
-        // 2. A user at another master of the lab may have a better claim to the slot.
         let matcher = self.constraints.matcher(queue, farm);
+        let turn = matcher.turn_past_installation(&turn).unwrap_or(turn);
+        // 2. A user at another master of the lab may have a better claim to the slot.
         if others.take_turn(matcher, &turn, now) {
             return PlacementDecision::Lend(turn.worker);
         }
@@ -124,13 +128,17 @@ impl Scheduler {
         if let Some(job) = matcher.speculation_to_preempt() {
             return PlacementDecision::Preempt(job);
         }
-        // 2. Preemptible jobs give way to a better claim.
+        // 2. So does a job that waits for another one to install its software.
+        if let Some(decision) = matcher.find_displacement() {
+            return decision;
+        }
+        // 3. Preemptible jobs give way to a better claim.
         if self.may_preempt(queue, others.slots.as_deref())
             && let Some(decision) = self.preemption.search(matcher, others, now)
         {
             return decision;
         }
-        // 3. An idle worker takes over a job whose files are slow to arrive at another.
+        // 4. An idle worker takes over a job whose files are slow to arrive at another.
         let take_over = |(job, worker)| PlacementDecision::TakeOver { revoked: job, job, worker };
         matcher.find_takeover(now).map_or(PlacementDecision::Idle, take_over)
     }

@@ -75,6 +75,14 @@ impl Scheduler {
                     queue.revoke_attempt(revoked, now);
                     self.start_on((queue, farm), (job, worker), watch(job), send, now);
                 }
+                PlacementDecision::Displace { revoked, job, worker } => {
+                    for number in revoked {
+                        let (attempt, holder, reason) = queue.revoke_attempt(number, now)?;
+                        farm.stop_guest(&holder, &attempt, reason, now);
+                    }
+                    self.constraints.charge(queue, &FairSharePick::by_urgency((job, worker)));
+                    self.start_on((queue, farm), (job, worker), watch(job), send, now)?;
+                }
                 PlacementDecision::Lend(worker) => reserve_offers(farm, &others, worker, now)?,
                 PlacementDecision::Replace { victims, job, worker } => {
                     let user = queue.classes().owner(queue.job(job)?.class()).to_owned();

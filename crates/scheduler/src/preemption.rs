@@ -411,7 +411,7 @@ impl Matcher<'_> {
     }
 
     /// The waiting job of each class that has the highest priority, if it could start on a worker that is not idle.
-    fn claimants(&self) -> impl Iterator<Item = JobNumber> + use<'_> {
+    pub(crate) fn claimants(&self) -> impl Iterator<Item = JobNumber> + use<'_> {
         let jobs = self.queue.ready().heads().filter_map(|(class, _)| self.queue.ready().highest_priority(class));
         jobs.filter(|job| {
             self.queue.shares().may_start(*job) && self.queue.job(*job).is_some_and(|it| !it.is_exclusive())

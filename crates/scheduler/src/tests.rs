@@ -5,6 +5,7 @@ mod attribution;
 mod batch_control;
 mod fair_share;
 mod gpus;
+mod installations;
 mod locality;
 mod memory;
 mod preemption;

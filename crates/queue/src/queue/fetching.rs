@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::Attempt;
 use mutirao_wire::time::Time;
+use mutirao_wire::{Attempt, ServerId};
 
 use super::QueueNotice;
 use super::job::Job;
@@ -70,17 +70,23 @@ impl Queue {
         }
     }
 
-    /// Stops an attempt that is still fetching its files, and requeues the job. The attempt does not count.
-    pub fn revoke_attempt(&mut self, number: JobNumber, now: Time) {
-        let Some(((nth, worker), fetch)) = self.running_attempt(number).zip(self.fetch_of(number)) else { return };
+    /// Stops an attempt that is still fetching its files, and requeues the job. The attempt does not count. Returns it, with
+    /// its worker and the reason.
+    pub fn revoke_attempt(&mut self, number: JobNumber, now: Time) -> Option<(Attempt, ServerId, String)> {
+        let ((nth, worker), fetch) = self.running_attempt(number).zip(self.fetch_of(number))?;
         let attempt = Attempt { job_id: self.id(number), attempt: nth };
         let slow = if fetch.is_preparing { "its setup was slow" } else { "its files were slow to arrive" };
         let reason = format!("{slow}, so the job was requeued before it started");
         let worker = worker.clone();
         self.record_unstarted(&attempt);
-        self.out.notice(QueueNotice::Unwanted { attempt, worker, reason: reason.clone() });
+        self.out.notice(QueueNotice::Unwanted {
+            attempt: attempt.clone(),
+            worker: worker.clone(),
+            reason: reason.clone(),
+        });
         self.fetching.remove(&number);
         self.table.change(number, |job| job.retry_history_mut().was_taken_over = true);
-        self.fail(number, nth, AttemptFailure::Preempted, reason, now);
+        self.fail(number, nth, AttemptFailure::Preempted, reason.clone(), now);
+        Some((attempt, worker, reason))
     }
 }

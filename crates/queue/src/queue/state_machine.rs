@@ -624,7 +624,7 @@ impl StateMachine for Queue {
             let timeout = job.timeout();
             match &job.state {
                 JobState::Running(_) if self.fetch_of(number).is_some_and(|fetch| fetch.is_borrowed) => {
-                    self.revoke_attempt(number, now)
+                    self.revoke_attempt(number, now);
                 }
                 JobState::Running(run) => {
                     let reason = format!("no answer within {} s (--job-timeout)", Seconds(timeout));
