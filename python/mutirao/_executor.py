@@ -301,7 +301,8 @@ class Executor(concurrent.futures.Executor):
             weakref.finalize(self, self._calls.close)
             return
         self._environment = None
-        if environment is not None and not project:
+        # Errors come before the connection. Whether the program's own environment must be sent depends on the cluster.
+        if environment is not None and not project and not _environment.is_running(environment):
             self._environment = _environment.Environment(os.fspath(environment), solve_again, conda is not None)
         self._mark_of = functools.cache(_disks.mark_of)
         self._has_directory = False
@@ -317,9 +318,12 @@ class Executor(concurrent.futures.Executor):
                 root = None if project is True else _expanded(project)[0]
                 merged = MergedFiles(self._calls.bridge, root, *paths[:2], outputs, checkpoint, update, may_leave_lab)
                 self._calls.home.root = merged.root
-                if environment := environment or merged.software:
-                    file = os.fspath(environment)
-                    self._environment = _environment.Environment(file, solve_again, conda is not None, merged.root)
+                environment = environment or merged.software
+            if environment is not None and self._workers_have(environment):
+                environment = None
+            if environment is not None and not self._environment:
+                file, root = os.fspath(environment), self._calls.home.root
+                self._environment = _environment.Environment(file, solve_again, conda is not None, root)
             self._python = "python" if self._environment else sys.executable
             self._lifetime = self._choose_lifetime(idle_worker_timeout, initializer is not None)
             wheels = self._choose_wheels(listed(packages), None if requirements is None else Path(requirements))
@@ -364,6 +368,14 @@ class Executor(concurrent.futures.Executor):
         except BaseException:
             self.shutdown()
             raise
+
+    def _workers_have(self, environment: str | os.PathLike[str]) -> bool:
+        """Whether calls can use this environment where it is, as in a temporary cluster if it is the program's."""
+        if not self._calls.is_local or not _environment.is_running(environment):
+            return False
+        self._calls.workers()
+        # An editable package names the project by its own path.
+        return bool(self._calls.has_own_path) or not _environment.has_editable_in(self._calls.home.root)
 
     def _use(self, files: Files) -> None:
         # Finds out whether a worker can show calls their files at the absolute paths.

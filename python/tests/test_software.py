@@ -231,6 +231,26 @@ def test_calls_run_in_a_project_whose_python_is_the_callers(monkeypatch):
         mutirao.Executor(requirements="pyproject.toml")
 
 
+def test_a_temporary_cluster_runs_in_the_programs_own_environment(program, monkeypatch):
+    for name in ("NODE_TO", "NODE_SECRET_FILE", "NODE_NEIGHBOURS"):
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("UV_PYTHON", sys.executable)
+    monkeypatch.setenv("MUTIRAO_PROGRAM", str(program))
+    main = """import sys, mutirao, study
+def look():
+    study.DATA.write_text("saved")
+    return sys.prefix
+with mutirao.Executor(project=True) as executor:
+    print(executor.submit(look).result() == sys.prefix, study.DATA.read_text())
+"""
+    source = "import pathlib\nDATA = pathlib.Path(__file__).with_name('data.txt')"
+    write({"pyproject.toml": manifest("study", "uv_build", "cloudpickle"), "src/study/__init__.py": source})
+    write({"main.py": main})
+    sh("uv sync")
+    shutil.copytree(Path(mutirao.__file__).parent, next(Path(".venv/lib").glob("*/site-packages")) / "mutirao")
+    assert sh(".venv/bin/python main.py") == "True saved\n"
+
+
 @pytest.mark.parametrize("backend, package", [("uv_build", "src/study"), ("setuptools", "study")])
 def test_a_job_that_has_its_project_imports_editable_packages_from_there(everywhere, program, backend, package):
     more = "[tool.uv.sources]\nhelper = { path = '../helper', editable = true }"

@@ -16,7 +16,7 @@ from .._cluster._keywords import with_keywords
 from .._cluster._program import program
 from .._console import inform, note
 from .._errors import SetupError
-from . import _packages
+from . import _installed, _packages
 
 
 class Environment:
@@ -66,6 +66,17 @@ class Environment:
                     versions[_name_in(alias)] = version
         versions.update(map(_release_of, self.bundle.glob("wheels/*.whl")))
         return versions
+
+
+def is_running(path: str | os.PathLike[str]) -> bool:
+    """Whether it is the environment of this program."""
+    return os.path.isdir(path) and os.path.samefile(path, sys.prefix)
+
+
+def has_editable_in(root: str) -> bool:
+    """Whether this program has an editable package with its sources in this project, if there is one."""
+    projects = (package.project for package in _installed.packages().values())
+    return bool(root) and any(project and project.is_relative_to(root) for project in projects)
 
 
 def spellings_of(file: str | os.PathLike[str]) -> set[str]:
