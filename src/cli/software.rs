@@ -127,6 +127,7 @@ fn print_bundle(request: SoftwareRequest<'_>) -> CliResult {
 pub(crate) fn prepare(request: SoftwareRequest<'_>) -> io::Result<SoftwareBundle> {
     let reporter = SoftwareReporter { line: |line| eprintln!("{line}"), step: show_step };
     let bundle = mutirao_software::prepare(request, reporter)?;
+    mutirao_software::trim_cache(mutirao_supervisor::machine::cache_limit());
     if let Some(note) = &bundle.failure_note {
         FAILURE_NOTE.get_or_init(|| note.clone());
     }

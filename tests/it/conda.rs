@@ -158,3 +158,40 @@ fn a_package_that_needs_the_network_is_installed_at_home_instead_of_a_sandbox() 
     ana.until("test -e busy");
     assert_eq!(each(&ana, &job), "genes");
 }
+
+#[test]
+#[ignore = "needs micromamba: .ci/run conda-local"]
+fn an_environment_shares_its_packages_with_the_next_unless_a_job_has_changed_them() {
+    for confine in ["", "--confine"] {
+        let ana = Account::new();
+        ana.ok(&format!("node up {LOCAL} {confine}"));
+        set_up_conda(&ana, "greet=1.0");
+        let run = |line: &str| each(&ana, &format!("--again --input env.yml '{line} # {{}}' ::: 1"));
+        let inode = run("stat -c %i $WORDS");
+        ana.ok("sed -i s/greet=1.0/greet=2.0/ env.yml");
+        assert_eq!(run("stat -c %i $WORDS; greet you"), format!("{inode}\nhello you from 2.0"));
+        if confine.is_empty() {
+            run("chmod 600 $WORDS");
+            ana.ok("sed -i s/greet=2.0/greet=1.0/ env.yml");
+            assert_eq!(run("stat -c %a $WORDS"), "644");
+        }
+        // Only the bundle's micromamba is large enough to be listed.
+        ana.until("node doctor | grep 'caches .*worker .* of datasets and packed software'");
+        let found = ana.ok("node doctor | grep caches");
+        assert!(found.contains("you: ") && found.contains("this node: "), "{found}");
+    }
+}
+
+#[test]
+#[ignore = "needs micromamba: .ci/run conda-local"]
+fn jobs_that_wait_for_an_installation_give_their_slots_to_others() {
+    let ana = Account::new();
+    ana.ok(&format!("node up {}", LOCAL.replace("--slots 1", "--slots 3")));
+    set_up_conda(&ana, "gate");
+    ana.ok("node each --detach --batch first --attempts 1 --conda env.yml echo ::: 1 2 3 4");
+    let gate = gate_of(&ana);
+    assert_eq!(ana.ok("node each -k echo ::: a b c d e"), "a\nb\nc\nd\ne");
+    fs::write(gate, "").unwrap();
+    assert_eq!(ana.ok("node batch results --wait first"), "1\n2\n3\n4");
+    assert_eq!(installations(&ana), "1");
+}

@@ -504,6 +504,7 @@ mod tests {
     }
 
     const HEALTHY_DISK: DiskAnswer = DiskAnswer {
+        caches: None,
         writes: true,
         free: Some(1 << 40),
         files_wait: false,

@@ -4,6 +4,7 @@
 //! peer address could belong to anyone. This module collects the data, and `findings` evaluates it. `machine` checks
 //! this machine. Nothing here fails or prints: whatever goes wrong is a finding.
 
+mod caches;
 mod findings;
 mod machine;
 
@@ -79,6 +80,7 @@ pub fn examine(target: &Address, sample: usize, time_limit: Duration) -> Vec<Doc
     }
     add("guests", findings::sandbox(&sandbox()));
     machine::processes_and_circles().into_iter().for_each(|finding| add("machine", finding));
+    caches::of_user().into_iter().for_each(|finding| add("caches", finding));
     all.sort_by_key(|it| (it.node != target, it.node.clone(), it.check));
     // Remove duplicates, because several masters may report the same expiring credential.
     let mut expiring = HashSet::new();
@@ -123,6 +125,7 @@ impl Doctor {
         let Ok((_, disk)) = answer.and_then(|answer| answer.read::<DiskAnswer>(at)) else { return };
         self.report_all(at, "disk", findings::disk(&disk).into_iter().chain(findings::worker_disks(&disk)));
         self.report_all(at, "results", findings::retention(&disk));
+        self.report_all(at, "caches", disk.caches.map(|sizes| caches::of_node("this node", &sizes)));
     }
 
     /// Checks a node's protocol number. It is asked directly, because a master forwards nothing to another number.
@@ -176,25 +179,28 @@ impl Doctor {
         }
     }
 
-    /// Reports the workers of the master `at` that have another protocol number, or unavailable GPUs.
+    /// Reports the workers of the master `at` that have another protocol number or unavailable GPUs, and their caches.
     fn check_workers(&self, at: &Address, peer: Option<&NodeEntry>) {
         let mut question = "workers".to_owned();
+        let mut sizes = Vec::new();
         while let Some(line) = self.query(peer, &question)
             && let Some(Body::WorkersAnswer(page)) = body(&line)
         {
             self.report_all(at, "protocol", page.workers.iter().filter_map(findings::worker_protocol));
             for worker in &page.workers {
+                sizes.extend(worker.resources.as_ref().and_then(|has| Some((worker.name.clone(), has.caches?))));
                 let gpus = GpuOverview::of_worker(worker);
                 let faulty = gpus.iter().filter(|gpu| !gpu.fault.is_empty());
                 self.report_all(at, "gpus", faulty.map(|gpu| findings::unavailable_gpu(&worker.name, gpu)));
             }
-            let Some(last) = page.workers.last() else { return };
+            let Some(last) = page.workers.last() else { break };
             let next = format!("workers?after={}", utf8_percent_encode(last.worker.as_str(), NON_ALPHANUMERIC));
             if !page.more || next == question {
-                return;
+                break;
             }
             question = next;
         }
+        self.report_all(at, "caches", caches::of_workers(sizes));
     }
 
     /// Reports live peers of the target that do not vote in its consensus group.

@@ -36,7 +36,7 @@ impl Default for StorageConfig {
             dir: None,
             replicas: 1,
             max_file_bytes: mutirao_transfer::DEFAULT_MAX_BYTES,
-            max_cache_bytes: mutirao_transfer::DEFAULT_CACHE_BYTES,
+            max_cache_bytes: mutirao_wire::doctor::DEFAULT_CACHE_BYTES,
             is_encrypted: false,
             restore_history: RestoreHistory::default(),
         }

@@ -32,7 +32,7 @@ const MAX_BUNDLES: usize = 8;
 const MAX_VARIANTS: usize = 4;
 
 /// A bundle is not evicted for this long after its last use, because it may still be uploading to a master.
-const IN_USE_PERIOD: Duration = Duration::from_secs(600);
+pub(crate) const IN_USE_PERIOD: Duration = Duration::from_secs(600);
 
 /// The user's cache of solved package lists and bundles.
 pub(crate) struct BundleCache {
@@ -46,15 +46,17 @@ pub(crate) struct BuildLock {
     _lock: File,
 }
 
+/// The directory of all that this user has cached.
+pub(crate) fn cache_directory() -> io::Result<PathBuf> {
+    let named = ["XDG_CACHE_HOME", "LOCALAPPDATA"].into_iter().filter_map(env::var_os).map(PathBuf::from);
+    let base = named.chain(env::home_dir().map(|home| home.join(".cache"))).find(|path| path.is_absolute());
+    base.map_or_else(|| state_directory().map_err(io::Error::other), |base| Ok(base.join("mutirao")))
+}
+
 impl BundleCache {
     pub(crate) fn for_current_user() -> io::Result<BundleCache> {
-        let state = state_directory().map_err(io::Error::other)?;
-        let named = ["XDG_CACHE_HOME", "LOCALAPPDATA"].into_iter().filter_map(env::var_os).map(PathBuf::from);
-        let base = named.chain(env::home_dir().map(|home| home.join(".cache"))).find(|path| path.is_absolute());
-        Ok(BundleCache {
-            lists: state.join("conda-lists"),
-            dir: base.map_or(state, |base| base.join("mutirao")).join("conda"),
-        })
+        let lists = state_directory().map_err(io::Error::other)?.join("conda-lists");
+        Ok(BundleCache { lists, dir: cache_directory()?.join("conda") })
     }
 
     /// The directory of all bundles.

@@ -10,7 +10,7 @@
 //!   conda         solves an environment file;  requirements: reads pip's files
 //!   managers      has uv or pip install a project, a script or a requirements file;  pixi: the same for pixi
 //!   installed     collects an installed venv or conda environment
-//!   cache         stores lists and bundles
+//!   cache         stores lists and bundles;  cache_limit: bounds their size
 //!   step          runs a program, and reports its progress
 //! ```
 //!
@@ -22,6 +22,7 @@
 //! travel as wheels, because stored identities depend on that form.
 
 mod cache;
+mod cache_limit;
 mod choice;
 mod conda;
 mod installed;
@@ -36,6 +37,7 @@ use std::path::{Path, PathBuf};
 use std::{env, io};
 
 use cache::BundleCache;
+pub use cache_limit::{measure_cache, trim_cache};
 use conda::environment_file::EnvironmentFile;
 use installed::InstalledEnvironment;
 use mutirao_client::files::bundle::SoftwareBundle;

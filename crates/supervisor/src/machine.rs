@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 use std::{env, io};
 
-use mutirao_cli_support::option_types::{AdvertiseArg, BindHost};
+use mutirao_cli_support::option_types::{AdvertiseArg, BindHost, ByteSizeArg};
 use mutirao_lab::LabResult;
 use mutirao_lab::home::{LabFile, LabHome};
 use mutirao_lab::profile::MAX_ADDRESSES;
@@ -14,6 +14,7 @@ use mutirao_lab::renewal::current_profile;
 use mutirao_lab::roster::{MemberRole, parse_name};
 use mutirao_process::sandbox::SandboxSupport;
 use mutirao_transport::tls::server_name;
+use mutirao_wire::doctor::DEFAULT_CACHE_BYTES;
 use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::{Address, Host};
 use serde::{Deserialize, Serialize};
@@ -292,6 +293,12 @@ impl MachineConfig {
         let options = options.into_iter().map(|(option, value)| format!("--{option}={value}"));
         Ok([node.as_str().to_owned()].into_iter().chain(self.node_options(node)).chain(options).collect())
     }
+}
+
+/// The size limit of the user's cache of packages, which is that of this machine's worker.
+pub fn cache_limit() -> u64 {
+    let machine: MachineConfig = LabHome::find().and_then(|home| home.load()).unwrap_or_default();
+    machine.worker_option("max-cache-bytes").map_or(DEFAULT_CACHE_BYTES, |ByteSizeArg(bytes)| bytes)
 }
 
 /// Probes which sandboxing features would be available to a worker run by the current OS user.

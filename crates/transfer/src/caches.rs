@@ -1,4 +1,4 @@
-//! Frees space on a full disk by deleting what a worker has cached for later jobs.
+//! Measures a node's caches, and frees space on a full disk by deleting what a worker has cached for later jobs.
 //!
 //! `mutirao up` runs a master and a worker as two processes, with their states in `master/*` and `worker/*`. Such a
 //! master requests space by writing a file into the worker's state, which the worker deletes when it has freed what it
@@ -6,13 +6,15 @@
 
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
-use std::sync::Weak;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{fs, io, thread};
 
 use mutirao_store::files::{DATASETS, SETUPS};
+use mutirao_wire::doctor::CacheSizes;
 
-use crate::SharedFiles;
+use crate::{SharedFiles, TransferState};
 
 /// The file with which a master requests space. It contains the number of bytes that should be free.
 const REQUEST_FILE: &str = "room-wanted";
@@ -78,6 +80,41 @@ pub(crate) fn move_setups(state: &Path, place: &Path) -> io::Result<()> {
     #[cfg(unix)]
     std::os::unix::fs::symlink(place, link)?;
     Ok(())
+}
+
+/// Follows the sizes of a node's caches, without using the disk.
+#[derive(Default)]
+pub struct CacheMeter {
+    shared: Weak<SharedFiles>,
+    last: CacheSizes,
+}
+
+impl TransferState {
+    pub fn cache_meter(&self) -> CacheMeter {
+        CacheMeter { shared: Arc::downgrade(&self.shared), last: CacheSizes::default() }
+    }
+}
+
+impl CacheMeter {
+    /// Measures again, and returns whether [`CacheMeter::sizes`] has changed.
+    pub fn has_changed(&mut self) -> bool {
+        let Some(shared) = self.shared.upgrade() else { return false };
+        let before = self.sizes();
+        let rounded = |bytes: u64| bytes >> 20 << 20;
+        self.last = CacheSizes {
+            files: shared.store.bytes_if_known().map_or(self.last.files, rounded),
+            datasets: rounded(shared.datasets.bytes.load(Relaxed)),
+            setups: rounded(shared.setups.bytes.load(Relaxed)),
+            limit: shared.store.max_cache_bytes.load(Relaxed),
+        };
+        self.sizes() != before
+    }
+
+    /// `None` while the caches are empty.
+    pub fn sizes(&self) -> Option<CacheSizes> {
+        let CacheSizes { files, datasets, setups, .. } = self.last;
+        ([files, datasets, setups] != [0; 3]).then_some(self.last)
+    }
 }
 
 /// Lets a worker's caches, which share one disk, reclaim space from each other.

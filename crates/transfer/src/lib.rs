@@ -70,6 +70,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
+pub use caches::CacheMeter;
 use mutirao_auth::nonce;
 use mutirao_core::FileEvent;
 use mutirao_files::datasets::DatasetCache;
@@ -85,6 +86,7 @@ use mutirao_state_machine::{Config, FilePush, RunId};
 use mutirao_store::files::{DATASETS, FILES, FileStore, SETUPS, WORK};
 use mutirao_store::{Cipher, DataDir};
 use mutirao_wire::checkpoint::DEFAULT_MAX_STOP_WITHIN;
+use mutirao_wire::doctor::DEFAULT_CACHE_BYTES;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Attempt, Durability, Role, ServerId, ServiceName};
 
@@ -94,8 +96,6 @@ pub use transfer_token::load_key;
 
 /// The default for [`TransferConfig::max_file_bytes`].
 pub const DEFAULT_MAX_BYTES: u64 = 1 << 30;
-/// The default for [`TransferConfig::max_cache_bytes`].
-pub const DEFAULT_CACHE_BYTES: u64 = 10 << 30;
 
 /// The log target, which transfers share with the event loop and the core.
 const LOG: &str = "mutirao::node";

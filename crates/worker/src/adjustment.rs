@@ -32,6 +32,8 @@ pub enum WorkerAdjustment {
     Lifetime(crate::LifetimeLimits),
     /// The free bytes on a disk that has become nearly full, or `None` once it has enough space again.
     LowDisk(Option<u64>),
+    /// What the worker's caches hold now.
+    Caches(Option<mutirao_wire::doctor::CacheSizes>),
     /// The worker has received SIGCONT, which Slurm sends to all processes before SIGTERM.
     SignalExpected,
     /// The worker has received a stop signal inside a Slurm allocation.
@@ -77,6 +79,9 @@ impl WorkerMachine {
             WorkerAdjustment::Lifetime(ends) => self.set_lifetime(ends, now),
             WorkerAdjustment::LowDisk(free) => {
                 self.jobs.reservations.resources.iter_mut().for_each(|own| own.low_disk = free)
+            }
+            WorkerAdjustment::Caches(sizes) => {
+                self.jobs.reservations.resources.iter_mut().for_each(|own| own.caches = sizes)
             }
             WorkerAdjustment::SignalExpected => return self.expect_signal(now),
             WorkerAdjustment::Signalled => self.on_stop_signal(now),

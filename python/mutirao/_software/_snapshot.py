@@ -152,6 +152,10 @@ def _content(file: Path | bytes) -> bytes:
     return file.read_bytes() if isinstance(file, Path) else file
 
 
+def _size_of(files: Files) -> int:
+    return sum(os.path.getsize(file) for file in files.values() if isinstance(file, Path))
+
+
 def _without_urls(files: Files) -> Files:
     """Removes the URLs of dependencies from the metadata, because they may have a token."""
     for name, file in files.items():
@@ -182,8 +186,10 @@ def _answer(request: dict[str, Any]) -> dict[str, Any]:
         files[f"{_LOOSE}.dist-info/WHEEL"] = b"Wheel-Version: 1.0\nRoot-Is-Purelib: true\n"
         files[f"{_LOOSE}.dist-info/RECORD"] = b""
         snapshot.add_wheel(f"{_LOOSE}-py3-none-any.whl", files)
+    # A large package that started last would keep one thread busy while the others are idle.
+    names = sorted(snapshot.wheels, key=lambda name: _size_of(snapshot.wheels[name]), reverse=True)
     with ThreadPoolExecutor(min(os.cpu_count() or 1, 8)) as threads:
-        wheels = list(threads.map(_wheels.packed, snapshot.wheels, snapshot.wheels.values()))
+        wheels = list(threads.map(lambda name: _wheels.packed(name, snapshot.wheels[name]), names))
     return {
         "wheels": list(map(str, wheels)),
         "programs": sorted(snapshot.programs),

@@ -33,6 +33,9 @@ use super::work::ServiceMethod;
 use crate::cli::node_args::ToArgs;
 use crate::cli::{confirmation, software};
 
+const OTHER_SOFTWARE_HINT: &str =
+    "\nTo send other software, name it with --software. To send none, replace --project with --input . --output .";
+
 /// How jobs are scheduled, grouped and stored. The options that a `SUBMIT` has a key for are in `table`.
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("predecessors").multiple(true))]
@@ -204,8 +207,9 @@ impl JobSettings {
             run_line: self.run_line.as_deref(),
             ..software::request(path, self.conda.is_some(), self.solve_again)
         });
-        let option = if path.is_absolute() && self.project.get().is_some() { "the software of" } else { option };
-        self.bundle = Some(Box::new(bundle.map_err(|error| format!("{option} {}: {error}", path.display()))?));
+        let is_found = path.is_absolute() && self.project.get().is_some();
+        let (option, hint) = if is_found { ("the software of", OTHER_SOFTWARE_HINT) } else { (option, "") };
+        self.bundle = Some(Box::new(bundle.map_err(|error| format!("{option} {}: {error}{hint}", path.display()))?));
         software::SENDS_BUNDLE.store(true, Ordering::Relaxed);
         Ok(())
     }

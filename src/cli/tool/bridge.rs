@@ -67,6 +67,8 @@ pub(crate) fn run(args: &BridgeArgs) -> CliResult {
     let (output, unwritten) = bounded::<Vec<u8>>(MAX_UNREAD);
     let print = move || unwritten.iter().try_for_each(|bytes| io::stdout().write_all(&bytes));
     thread::Builder::new().spawn(print)?;
+    // The Python package fills that cache too.
+    thread::Builder::new().spawn(|| mutirao_software::trim_cache(mutirao_supervisor::machine::cache_limit()))?;
     let zone = mutirao_service::locale::local_zone();
     let relay = JobRelay::start(master, args.batch.as_ref(), zone, mutirao_software::of_project, output)?;
     let mut input = io::BufReader::with_capacity(64 << 10, io::stdin());

@@ -115,8 +115,15 @@ impl StatusReporter<'_> {
         let files_wait = self.files.awaits_space(now);
         let worker_is_full = self.scheduler.any_worker_disk_full(self.queue, now);
         let (kept_bytes_percent, kept_jobs_percent) = self.queue.retention_usage();
-        let answer =
-            DiskAnswer { writes, free: None, files_wait, worker_is_full, kept_bytes_percent, kept_jobs_percent };
+        let answer = DiskAnswer {
+            writes,
+            free: None,
+            caches: None,
+            files_wait,
+            worker_is_full,
+            kept_bytes_percent,
+            kept_jobs_percent,
+        };
         self.outbox.reply(reply, Body::DiskAnswer(Box::new(answer)));
     }
 

@@ -138,6 +138,7 @@ impl Farm {
             self.changed |= super::gpus::update_gpus(old, new);
             old.is_temporary = new.is_temporary;
             old.low_disk = new.low_disk;
+            old.caches = new.caches;
             self.changed |= std::mem::replace(&mut old.free_cores, new.free_cores) != new.free_cores;
             self.changed |= std::mem::replace(&mut old.owners, new.owners.clone()) != new.owners;
             self.changed |= std::mem::replace(&mut old.time, new.time) != new.time;

@@ -98,6 +98,8 @@ pub struct DatasetCache {
     scratch: PathBuf,
     /// The size limit of the cache. A change takes effect at the next trim.
     pub max_bytes: AtomicU64,
+    /// Its size at the last trim.
+    pub bytes: AtomicU64,
     slots: usize,
     /// The cached files by name. Loaded from the disk whenever the map is empty.
     files: Mutex<BTreeMap<String, CachedFile>>,
@@ -296,8 +298,8 @@ impl DatasetCache {
         drop(evicted);
 
         let mut files = self.files();
-        let bytes = files.values().map(|cached| cached.bytes).fold(0, u64::saturating_add);
-        let mut excess = wanted.max(bytes.saturating_sub(self.max_bytes.load(Ordering::Relaxed)));
+        let size_of = |files: &BTreeMap<_, CachedFile>| files.values().map(|it| it.bytes).fold(0, u64::saturating_add);
+        let mut excess = wanted.max(size_of(&files).saturating_sub(self.max_bytes.load(Ordering::Relaxed)));
         let now = SystemTime::now();
         let mut unused = Vec::new();
         for (name, cached) in files.iter_mut() {
@@ -314,6 +316,7 @@ impl DatasetCache {
                 excess = excess.saturating_sub(files.remove(&name).map_or(0, |cached| cached.bytes));
             }
         }
+        self.bytes.store(size_of(&files), Ordering::Relaxed);
         Ok(())
     }
 }

@@ -83,6 +83,11 @@ impl ObjectStore {
         Ok(self.index()?.bytes)
     }
 
+    /// Like [`ObjectStore::bytes`], but `None` instead of waiting for the index.
+    pub fn bytes_if_known(&self) -> Option<u64> {
+        Some(self.index.try_lock().ok()?.as_ref()?.bytes)
+    }
+
     /// Makes the files of at most `limit` displaced results (those that an update has removed from their batch)
     /// evictable. Returns how many results were affected.
     fn evict_results(&self, limit: usize) -> io::Result<usize> {

@@ -249,7 +249,10 @@ impl Reactor {
                 answer.udp = self.datagrams.why_no_gossip().unwrap_or(answer.udp);
             }
             Body::AppOrders(answer) => self.transfers(|transfers| transfers.add_tickets(answer)),
-            Body::DiskAnswer(answer) => answer.free = self.disk.free_bytes(),
+            Body::DiskAnswer(answer) => {
+                answer.free = self.disk.free_bytes();
+                answer.caches = self.observers.caches;
+            }
             Body::ExpiryAnswer(answer) => {
                 let with_callers = link == OWN_LINK || self.gate().may_read(link);
                 answer.credentials = self.gate().lifetimes(with_callers, mutirao_wire::expiry::MAX_LISTED);

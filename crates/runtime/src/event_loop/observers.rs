@@ -8,6 +8,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mutirao_core::{CoreView, WorkerAdjustment};
+use mutirao_transfer::CacheMeter;
+use mutirao_wire::doctor::CacheSizes;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Event, EventKind, MasterReport};
 
@@ -28,6 +30,7 @@ pub(super) struct Observers {
     pub(super) departures: Option<Vec<String>>,
     /// The free bytes on this node's disk, if it is nearly full.
     low_disk: Option<u64>,
+    pub(super) caches: Option<CacheSizes>,
     reporter: Option<SupervisorReporter>,
     /// Samples the machine's load. Like the registry updates, it slows down on an idle node in a large cluster.
     sampler: Sampler,
@@ -50,9 +53,10 @@ impl Observers {
         settings: &mut Settings,
         reporting: ReportOptions,
         state: Option<PathBuf>,
+        caches: CacheMeter,
         scheduler: &mut LoopScheduler,
     ) -> io::Result<Observers> {
-        let sampler = Sampler::start(scheduler.mailbox.clone(), state)?;
+        let sampler = Sampler::start(scheduler.mailbox.clone(), state, caches)?;
         let supervisor = settings.supervisor.take();
         let reporter =
             supervisor.map(|it| SupervisorReporter::start(it, reporting, scheduler.mailbox.clone())).transpose()?;
@@ -64,6 +68,7 @@ impl Observers {
             in_process: InProcessSender::default(),
             departures: None,
             low_disk: None,
+            caches: None,
             reporter,
             sampler,
             interval,
@@ -196,6 +201,12 @@ impl Reactor {
     pub(crate) fn set_low_disk(&mut self, free: Option<u64>) {
         self.observers.low_disk = free;
         self.adjust(WorkerAdjustment::LowDisk(free));
+    }
+
+    /// Records what this node's caches hold. A worker tells its master.
+    pub(crate) fn set_caches(&mut self, sizes: Option<CacheSizes>) {
+        self.observers.caches = sizes;
+        self.adjust(WorkerAdjustment::Caches(sizes));
     }
 }
 

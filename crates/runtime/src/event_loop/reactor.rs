@@ -88,7 +88,8 @@ impl Reactor {
         let core = CoreDriver::start(startup, scheduler.now)?;
 
         listener.shutdown_handle().set(scheduler.mailbox.stopper());
-        let mut observers = Observers::start(&mut settings, protocols.reporting, disk.path(), &mut scheduler)?;
+        let mut observers =
+            Observers::start(&mut settings, protocols.reporting, disk.path(), files.cache_meter(), &mut scheduler)?;
         observers.departures = protocols.on_event.is_some().then(Vec::new);
         let sockets = Sockets::new(listener, max_accepted, &mut settings, poller.registry(), &scheduler.mailbox)?;
         let mut work = Execution::start(settings.services.take(), launcher, &scheduler.mailbox)?;

@@ -9,6 +9,7 @@ use std::thread;
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use mutirao_core::Input;
 use mutirao_state_machine::LoadSample;
+use mutirao_transfer::CacheMeter;
 use mutirao_wire::Permille;
 use mutirao_wire::doctor::{DISK_FULL_BYTES, DISK_LOW_BYTES};
 use sysinfo::{CpuRefreshKind, MINIMUM_CPU_UPDATE_INTERVAL, MemoryRefreshKind, System};
@@ -31,8 +32,8 @@ pub(crate) struct Sampler {
 }
 
 impl Sampler {
-    /// Starts the thread, which also reports when the disk holding `state` fills up.
-    pub(crate) fn start(mailbox: MailboxSender, state: Option<PathBuf>) -> io::Result<Sampler> {
+    /// Starts the thread, which also reports when the disk holding `state` fills up, and what the `caches` hold.
+    pub(crate) fn start(mailbox: MailboxSender, state: Option<PathBuf>, mut caches: CacheMeter) -> io::Result<Sampler> {
         let (alive, ended) = bounded::<()>(0);
         let is_slow = Arc::new(AtomicBool::new(false));
         let sampler = Sampler { _alive: alive, is_slow: Arc::clone(&is_slow) };
@@ -52,6 +53,10 @@ impl Sampler {
                 (0..intervals).for_each(|_| mailbox.send_lossy(LoopMessage::Input(Input::LoadSample(sample))));
                 intervals = if is_slow.load(Ordering::Relaxed) { SLOW_INTERVALS } else { 1 };
                 wait = SAMPLE_INTERVAL * intervals;
+                if caches.has_changed() {
+                    let sizes = caches.sizes();
+                    mailbox.run_on_loop(move |reactor| reactor.set_caches(sizes));
+                }
                 let Some(dir) = &state else { continue };
                 let Some((free, size)) = crate::os::disk_space(dir) else { continue };
                 if is_nearly_full(free, size, is_low) != is_low {
@@ -137,7 +142,7 @@ mod tests {
     fn the_sampler_reports_memory_use_and_can_be_stopped() {
         let mut poll = Poll::new().unwrap();
         let mailbox = LoopMailbox::new(poll.registry(), Token(0)).unwrap();
-        let sampler = Sampler::start(mailbox.sender.clone(), None).unwrap();
+        let sampler = Sampler::start(mailbox.sender.clone(), None, CacheMeter::default()).unwrap();
         let mut events = mio::Events::with_capacity(1);
         let give_up = Instant::now() + Duration::from_secs(20);
         let sample = loop {

@@ -9,18 +9,20 @@ use mutirao_wire::conda::{BUNDLE, CondaEnvironment, PROJECTS};
 use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::stable_text::format_stable;
 
-use super::{SetupAccess, SetupKey, SetupLease, contents, locked};
+use super::{PackageArchive, SetupAccess, SetupKey, SetupLease, contents, locked};
 use crate::{Failure, LocalDataset};
 
 /// The conda environment of one job.
 #[derive(Default)]
 pub struct JobCondaEnv {
     pub(super) id: String,
-    owner: String,
+    pub(crate) owner: String,
     /// The `shell` method whose sandbox policy applies to the installation.
     pub(crate) method: String,
     /// The bundle of packages. Set when the inputs have arrived.
     pub(crate) bundle: OnceLock<Arc<dyn LocalDataset>>,
+    /// The packages in it that other environments may have too.
+    pub(crate) archives: OnceLock<Arc<[PackageArchive]>>,
     /// A digest of the bundle that includes editable projects and launchers by name only, so that editing them does not
     /// change it.
     base: OnceLock<String>,
@@ -57,8 +59,11 @@ impl JobCondaEnv {
 
     /// Sets the package bundle. `files` gives the path and hash of each of its files.
     pub fn set_bundle(&self, bundle: Arc<dyn LocalDataset>, files: impl Iterator<Item = (String, String)>) {
+        let files = Vec::from_iter(files);
+        self.archives.get_or_init(|| files.iter().filter_map(|(path, hash)| archive_at(path, hash)).collect());
         let projects = format!("{BUNDLE}/{PROJECTS}/");
-        let packages = files.filter(|(path, _)| !path.ends_with("/micromamba") && !path.starts_with(&projects));
+        let packages =
+            files.into_iter().filter(|(path, _)| !path.ends_with("/micromamba") && !path.starts_with(&projects));
         let lines = packages.map(|(path, hash)| match path.split_once("-0.editable-") {
             Some((release, _)) => format!("{}\n", release.rsplit_once('-').unwrap_or_default().0),
             None if path.starts_with(&format!("{BUNDLE}/launchers/")) => format!("{path}\n"),
@@ -67,6 +72,15 @@ impl JobCondaEnv {
         self.base.get_or_init(|| contents::digest_of(String::from_iter(lines).as_bytes()));
         self.bundle.get_or_init(|| bundle);
     }
+}
+
+/// The file at this path in a bundle, if it holds a package that is not editable.
+fn archive_at(path: &str, hash: &str) -> Option<PackageArchive> {
+    let name = match Vec::from_iter(path.split('/'))[..] {
+        [BUNDLE, "pkgs" | "wheels", name] | [BUNDLE, name @ "python.tar"] => name,
+        _ => return None,
+    };
+    (!name.contains("-0.editable-")).then(|| PackageArchive { name: name.to_owned(), hash: hash.to_owned() })
 }
 
 fn run_once_spec() -> SetupSpec {

@@ -1,11 +1,13 @@
 //! Evicts cached setup and conda directories, oldest first. A directory that a job is using is never evicted.
 
+use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fmt, fs};
 
-use super::{MAX_DIRS, SetupCache, SetupEntry, contents};
+use super::{MAX_DIRS, SetupCache, SetupEntry, contents, packages};
 
 /// A directory is deleted when it has not been prepared for this long.
 const MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -23,13 +25,29 @@ pub trait CacheDisk: fmt::Debug + Send + Sync + std::panic::RefUnwindSafe {
 }
 
 impl SetupCache {
-    /// The age, size and name of each directory, newest first.
+    /// The age, size and name of each directory, newest first. A package counts for the newest one that has it.
     fn list_dirs(&self) -> Vec<((Duration, u64), OsString)> {
         let entries = fs::read_dir(&self.cache_dir).into_iter().flatten().flatten();
-        let entries = entries.filter(|entry| entry.file_name() != super::packages::STORE);
+        let entries = entries.filter(|entry| entry.file_name() != packages::STORES);
         let mut dirs = Vec::from_iter(entries.map(|entry| (contents::age_and_bytes(&entry.path()), entry.file_name())));
         dirs.sort_by_key(|((age, _), _)| *age);
+        let mut counted = HashSet::new();
+        for ((_, bytes), name) in &mut dirs {
+            *bytes = packages::size_with_packages(&self.cache_dir.join(name), *bytes, &mut counted);
+        }
+        self.bytes.store(dirs.iter().map(|((_, bytes), _)| *bytes).fold(0, u64::saturating_add), Ordering::Relaxed);
         dirs
+    }
+
+    /// Deletes what only the evicted directories have needed, and measures the rest.
+    fn complete_eviction(&self) {
+        self.drop_unused_packages();
+        self.list_dirs();
+    }
+
+    /// A path for something that is about to be deleted. What stays there is evicted first.
+    pub(super) fn new_trash(&self) -> PathBuf {
+        self.cache_dir.join(format!("deleted-{}", uuid::Uuid::new_v4()))
     }
 
     /// Evicts directories that exceed the age, count or size limit.
@@ -44,7 +62,7 @@ impl SetupCache {
                 self.delete(&name);
             }
         }
-        self.drop_unused_packages();
+        self.complete_eviction();
     }
 
     /// Evicts directories until `bytes` are free. Does nothing if evicting all of them would not be enough.
@@ -84,7 +102,7 @@ impl SetupCache {
                 return;
             }
             self.delete(name);
-            self.drop_unused_packages();
+            self.complete_eviction();
             unused.pop();
         }
     }
@@ -96,7 +114,7 @@ impl SetupCache {
         }
         table.dirs.retain(|it| *it.name != *name);
         // Deleting is slow, so only rename the directory while the table is locked.
-        let trash = self.cache_dir.join(format!("deleted-{}", uuid::Uuid::new_v4()));
+        let trash = self.new_trash();
         let moved = fs::rename(self.cache_dir.join(name), &trash);
         drop(table);
         // Another thread may be deleting it too.

@@ -48,7 +48,7 @@ use mutirao_process::sandbox::SandboxViolation;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::stable_text::format_stable;
-pub(crate) use packages::ChangeCause;
+pub(crate) use packages::{ChangeCause, PackageArchive, PackageStore};
 pub(crate) use products::SetupProducts;
 
 use crate::Failure;
@@ -68,8 +68,16 @@ const REPORT_FILE: &str = ".uses.json";
 pub(crate) const HOME_DIR: &str = ".home";
 
 /// The names that the worker uses beside a setup's directory.
-pub(crate) const ENTRIES: [&str; 7] =
-    [contents::FILES, contents::MANIFEST_FILE, SUCCEEDED, VIOLATIONS_FILE, "spares", REPORT_FILE, HOME_DIR];
+pub(crate) const ENTRIES: [&str; 8] = [
+    contents::FILES,
+    contents::MANIFEST_FILE,
+    SUCCEEDED,
+    VIOLATIONS_FILE,
+    "spares",
+    REPORT_FILE,
+    HOME_DIR,
+    packages::USED_PACKAGES,
+];
 
 /// An upper bound on the granularity of file timestamps. Waiting this long after a setup ensures that any write by the
 /// first job changes a timestamp, and so can be detected.
@@ -81,6 +89,8 @@ pub struct SetupCache {
     cache_dir: PathBuf,
     /// The size limit of the cache. A new value applies from the next trim.
     pub max_bytes: AtomicU64,
+    /// Its size at the last trim.
+    pub bytes: AtomicU64,
     disk: Box<dyn CacheDisk>,
     table: Mutex<SetupTable>,
     changed: Condvar,
@@ -183,7 +193,14 @@ pub struct SetupLease {
 impl SetupCache {
     /// Creates a cache in `cache_dir`, which is created on demand. Unused directories take at most `max_bytes`.
     pub fn new(cache_dir: PathBuf, max_bytes: u64, disk: Box<dyn CacheDisk>) -> SetupCache {
-        SetupCache { cache_dir, max_bytes: max_bytes.into(), disk, table: Mutex::default(), changed: Condvar::new() }
+        SetupCache {
+            cache_dir,
+            max_bytes: max_bytes.into(),
+            bytes: 0.into(),
+            disk,
+            table: Mutex::default(),
+            changed: Condvar::new(),
+        }
     }
 
     fn table(&self) -> MutexGuard<'_, SetupTable> {
@@ -493,6 +510,8 @@ impl Drop for SetupLease {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::Ordering;
+
     use super::*;
 
     struct SetupFixture(tempfile::TempDir, Arc<SetupCache>);
@@ -621,6 +640,38 @@ mod tests {
         drop(lease);
         worker.1.trim_home_caches();
         assert!(!large.exists());
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_package_counts_once_is_replaced_when_damaged_and_goes_with_its_last_environment() {
+        let dir = tempfile::tempdir().unwrap();
+        let setups = Arc::new(SetupCache::new(dir.path().to_owned(), u64::MAX, Box::new(SmallDisk(dir.path().into()))));
+        let worker = SetupFixture(dir, Arc::clone(&setups));
+        let install = |user: &str, scope: Option<&str>| {
+            let mut lease = worker.acquire(user, "1").unwrap().unwrap();
+            lease.update(None, &SetupJobFiles::default(), false).unwrap();
+            let store = setups.package_store(scope).unwrap();
+            store.provide(&lease, &[PackageArchive { name: "a.whl".into(), hash: "1".into() }]).unwrap();
+            let package = fs::read_link(lease.dir().join("stored/a.whl")).unwrap();
+            let is_new = fs::create_dir(&package).is_ok();
+            if is_new {
+                fs::write(package.join("a.py"), vec![0; 1 << 20]).unwrap();
+            }
+            fs::hard_link(package.join("a.py"), lease.dir().join("a.py")).unwrap();
+            store.record_new(&lease).unwrap();
+            lease.finish(Ok(()), &SetupJobFiles::default(), |error| panic!("{error}")).unwrap();
+            (is_new, lease.dir().join("a.py"), package)
+        };
+        let mebibytes = || setups.bytes.load(Ordering::Relaxed) >> 20;
+        let (is_new, file, package) = install("ana", None);
+        assert_eq!((is_new, install("rui", None).0, mebibytes()), (true, false, 1));
+        assert_eq!((install("guest", Some("guest")).0, mebibytes()), (true, 2));
+        fs::write(file, "changed").unwrap();
+        assert!(install("eva", None).0);
+        setups.max_bytes.store(0, Ordering::Relaxed);
+        setups.trim();
+        assert_eq!((package.exists(), mebibytes()), (false, 0));
     }
 
     #[test]

@@ -36,6 +36,8 @@ pub(crate) struct SetupProducts {
     /// The files that are too large to copy, each with a hash of its metadata.
     large: HashMap<PathBuf, u64>,
     pub(super) fingerprint: u64,
+    /// Whether the directory has links into a package store.
+    pub(super) has_packages: bool,
     /// The hashes from [`entry_hashes`], without their paths, to save memory: a package environment has very many
     /// files.
     entry_hashes: HashSet<u64>,
@@ -114,6 +116,7 @@ impl SetupProducts {
             environments,
             large,
             fingerprint,
+            has_packages: root.join(super::packages::USED_PACKAGES).exists(),
             entry_hashes: hashes,
             ..SetupProducts::default()
         })
@@ -125,11 +128,6 @@ impl SetupProducts {
             |path: &Path| self.dir.join(path).symlink_metadata().ok().map(|found| FileStamp::of(&found).digest(false));
         self.large.iter().all(|(path, before)| stamp_at(path) == Some(*before))
             && (is_sandboxed || locked(&self.watch).is_unchanged(&self.dir, self.fingerprint))
-    }
-
-    /// Whether the directory has links into the package store.
-    pub(super) fn has_packages(&self) -> bool {
-        self.roots.iter().any(|root| root == Path::new(super::packages::STORE))
     }
 
     pub(super) fn is_quiet(&self) -> bool {

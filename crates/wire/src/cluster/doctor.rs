@@ -17,6 +17,9 @@ pub const DISK_FULL_BYTES: u64 = 1 << 20;
 /// kept for the node's logs.
 pub const DISK_LOW_BYTES: u64 = 128 << 20;
 
+/// The default size limit of each cache.
+pub const DEFAULT_CACHE_BYTES: u64 = 10 << 30;
+
 words! {
     /// Whether a node gossips over UDP, or why not.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -94,6 +97,21 @@ declare! {
         /// `KEPT_JOBS_PERCENT`: the number of stored job results, as a percentage of the limit above which results are
         /// deleted early.
         pub kept_jobs_percent: u64 = "KEPT_JOBS_PERCENT" as Sparse,
+        /// `CACHES`: what the node's caches hold.
+        pub caches: Option<CacheSizes> = "CACHES",
+    }
+
+    /// What a node's caches hold. The sizes are in bytes, rounded down to whole mebibytes.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+    pub struct CacheSizes {
+        /// `FILES`: the inputs and outputs of jobs. On a master, they include datasets and packed software.
+        pub files: u64 = "FILES" as Sparse,
+        /// `DATASETS`: a worker's datasets and packed software.
+        pub datasets: u64 = "DATASETS" as Sparse,
+        /// `SETUPS`: a worker's installed environments, the results of setups, and the caches of private homes.
+        pub setups: u64 = "SETUPS" as Sparse,
+        /// `LIMIT`: how much each of them may keep that no job needs.
+        pub limit: u64 = "LIMIT",
     }
 
     /// A datagram that tests UDP. A request is padded with spaces.

@@ -175,6 +175,8 @@ declare! {
         /// `LOW_DISK`: the bytes that were free when the disk of the worker's state became nearly full. Omitted while
         /// that disk has enough space.
         pub low_disk: Option<u64> = "LOW_DISK",
+        /// `CACHES`: what the worker's caches hold. Omitted while they are empty.
+        pub caches: Option<crate::doctor::CacheSizes> = "CACHES",
         /// `TAG`: a display label, 1 to 64 bytes.
         pub tag: Option<String> = "TAG" as NodeName,
         /// `GPUS`: the worker's GPUs, by unit. The worker then supports `GPU_MEMORY`, and its master chooses the GPUs.

@@ -2,6 +2,9 @@
 # NAME=VALUE for each variable that the activation sets. A null byte ends each of them.
 # A worker runs the steps at the end one by one, and names each in STEP. Without that variable, all of them run.
 # The variable link_wheels has the text of link_wheels.py.
+#
+# If ./stored has a link with the name of an archive, it leads to that package's place in the worker's store. The package
+# is unpacked there unless that has been done, and the environment gets hard links to its files.
 set -e
 # The worker watches the time from the first output on.
 echo "installing the environment"
@@ -17,18 +20,38 @@ USER=${USER:-$(id -un 2>/dev/null || id -u)}
 export USER LOGNAME=$USER TMPDIR=/tmp
 # In the recorded variables, a worker replaces both directories by those of each job.
 [ -z "$STEP" ] || TMPDIR=$HOME/.tmpdir
-mkdir -p "$HOME" "$TMPDIR"
+[ "$STEP" = compile ] || mkdir -p "$HOME/unpacked" "$TMPDIR" stored
 
 fail() {
     echo "$1" >&2
     exit 1
 }
 
+# unpack NAME COMMAND... sets `files` to the directory with the files of an archive. If that is missing, the command gets a
+# path at which to create it.
+unpack() {
+    local place=$HOME/unpacked/$1 work
+    files=$top/stored/$1/files
+    [ ! -e "$files" ] || return 0
+    if [ -L "stored/$1" ]; then place=$(readlink "stored/$1"); else files=$place/files; fi
+    [ ! -e "$files" ] || return 0
+    work=$(mktemp -d "$place.XXXXXX")
+    "${@:2}" "$work/files"
+    # If another installation has been quicker, this moves the copy into that package.
+    mv "$work" "$place"
+    rm -rf "${place:?}/${work##*/}"
+}
+
+extract_python() {
+    mkdir "$1"
+    tar -xof "$bundle/python.tar" -C "$1"
+}
+
 # Creates an empty venv, on the bundle's own Python or else on the one that the worker names in BASE_PYTHON.
 create_venv() {
     if [ -e "$bundle/python.tar" ]; then
-        mkdir python
-        tar -xof "$bundle/python.tar" -C python
+        unpack python.tar extract_python
+        cp -RPl "$files" python 2>/dev/null || { rm -rf python && cp -RPp "$files" python; }
         BASE_PYTHON=$top/python/bin/python3
     fi
     "${BASE_PYTHON:-python$(<"$bundle/python-version")}" -I -m venv --without-pip "$prefix"
@@ -40,23 +63,50 @@ step_link() {
     if [ -e "$bundle/explicit.txt" ]; then link_archives; else create_venv >post-link; fi
 }
 
-link_archives() {
-    archives=()
-    while read -r archive || [ -n "$archive" ]; do archives+=("$archive"); done <"$bundle/explicit.txt"
-    place=./.mutirao-conda/pkgs
-    if [[ $("$micromamba" --version) == 1.* ]]; then
-        # It needs a URL that ends with a platform, and takes whatever follows /t/ for a token.
-        ln -s "$bundle/pkgs" "$HOME/noarch"
-        place=file://$(sed 's|%|%25|g; s| |%20|g; s|#|%23|g; s|?|%3F|g; s|@|%40|g; s|&|%26|g; s|/t/|/%74/|g' <<<"$HOME")/noarch
-    fi
-    printf '%s\n' @EXPLICIT "${archives[@]/#/$place/}" >"$HOME/list.txt"
+# micromamba uses an unpacked package only if that has the URL for which it is asked, so all of them claim this channel.
+channel=file:///packages
 
+extract_archive() {
+    "$micromamba" package extract --no-rc "$bundle/pkgs/$1" "$2" >/dev/null
+    {
+        printf '{"url": "%s", "fn": "%s", "channel": "%s", "md5": "", "sha256": "", "size": 0,' "$channel/noarch/$1" "$1" $channel
+        sed '1s/^[^{]*{//' "$2/info/index.json"
+    } >"$2/info/repodata_record.json"
+}
+
+# Puts every second archive into micromamba's cache, beginning with this index.
+cache_archives() {
+    for ((at = $1; at < ${#archives[@]}; at += 2)); do
+        archive=${archives[at]}
+        unpack "$archive" extract_archive "$archive"
+        stem=${archive%.conda}
+        cached=$MAMBA_ROOT_PREFIX/pkgs/${stem%.tar.bz2}
+        # A post-link script often edits the files of its package.
+        if [ -e "$files/bin/.${archive%-*-*}-post-link.sh" ]; then cp -RPp "$files" "$cached"; else ln -s "$files" "$cached"; fi
+    done
+}
+
+# Links the archives, which it looks for at this URL or path.
+create_from() {
+    printf '%s\n' @EXPLICIT "${archives[@]/#/$1/}" >"$HOME/list.txt"
     # micromamba ignores a post-link script that fails, so they run later. An older one cannot leave them out, but starts
     # each with a bash that reads BASH_ENV first.
     echo '[ -z "$PKG_NAME" ] || exit 0' >"$HOME/skip.sh"
     skip_scripts=$("$micromamba" create --help | grep -o -m 1 -e --skip-run-link-scripts || true)
-    BASH_ENV='$HOME/skip.sh' "$micromamba" create --yes --log-level error --no-rc --offline --no-pyc $skip_scripts \
-        --prefix "$prefix" --file "$HOME/list.txt" >/dev/null
+    # The worker has checked the packages, whose bytecode may be newer than what they record.
+    MAMBA_SAFETY_CHECKS=disabled BASH_ENV='$HOME/skip.sh' "$micromamba" create --yes --log-level error --no-rc --offline \
+        --no-pyc $skip_scripts --prefix "$prefix" --file "$HOME/list.txt" >/dev/null
+}
+
+link_archives() {
+    archives=()
+    while read -r archive || [ -n "$archive" ]; do archives+=("$archive"); done <"$bundle/explicit.txt"
+    mkdir -p "$MAMBA_ROOT_PREFIX/pkgs"
+    cache_archives 0 &
+    cache_archives 1
+    wait $!
+    # The user's micromamba may be a later one that reads its cache differently. It then unpacks the archives itself.
+    create_from $channel/noarch || { rm -rf "$prefix" "$MAMBA_ROOT_PREFIX/pkgs" && create_from ./.mutirao-conda/pkgs; }
     # It would reorder a real PATH, which then could not be told from what the activation adds.
     activation=$(PATH=/system-path "$micromamba" shell activate --shell bash --prefix "$prefix")
     # In bash 3.2, the quotes of a replacement would become part of the result.
@@ -118,13 +168,21 @@ step_post_link() (
     [ $status = 0 ] || fail "the post-link script of $PKG_NAME exited with status $status"
 )
 
-# A worker sets COMPILE if jobs cannot save the modules that they compile, as in a sandbox. Some packages have invalid files.
+# Compiles the modules below these directories, after any options. Some packages have invalid files.
 compile() {
-    [ -n "$COMPILE" ] || return 0
-    for library; do
-        [ -L "$library" ] || "$prefix/bin/python" -W ignore -m compileall -qq \
-            -x '/(env|python)/lib/(.*/)?(tests?|idlelib|turtledemo)/' "$library" || true
-    done
+    [ ! -e "$prefix/bin/python" ] || "$prefix/bin/python" -W ignore -m compileall -qq \
+        -x '/(env|python)/lib/(.*/)?(tests?|idlelib|turtledemo)/' "$@" || true
+}
+
+# conda adds the link python3.1 beside python3.14.
+compile_libraries() {
+    for library in "$top"/python/lib/python[0-9]* "$prefix"/lib/python[0-9]*; do [ -L "$library" ] || compile "$library"; done
+}
+
+# Makes the bytecode in the store while the first jobs run.
+step_compile() {
+    renice -n 19 -p $$ >/dev/null 2>&1 || true
+    compile_libraries
 }
 
 install_with_pip() {
@@ -133,15 +191,20 @@ install_with_pip() {
         --quiet --no-index --no-deps --force-reinstall --no-compile --no-warn-script-location "$@"
 }
 
+# A worker sets COMPILE if jobs cannot save the modules that they compile, as in a sandbox. It is `unshared` if
+# step_compile follows, and otherwise `all`.
 install_wheels() {
     # shellcheck disable=SC2154
-    if [ $# -gt 0 ] && "$prefix/bin/python" -c 'import sys; sys.exit(sys.version_info < (3, 9))'; then
-        PACKAGES=$PACKAGES "$prefix/bin/python" -I -c "$link_wheels" "$@" >"$HOME/others"
-        set --
-        while IFS= read -r -d '' wheel; do set -- "$@" "$wheel"; done <"$HOME/others"
+    if [ -e "$prefix/bin/python" ] && "$prefix/bin/python" -c 'import sys; sys.exit(sys.version_info < (3, 9))'; then
+        "$prefix/bin/python" -I -c "$link_wheels" "$@"
+    else
+        [ $# = 0 ] || install_with_pip "$@"
+        COMPILE=${COMPILE:+all}
     fi
-    [ $# = 0 ] || install_with_pip "$@"
-    compile "$prefix"/lib/python[0-9]* "$top"/python/lib/python[0-9]*
+    case $COMPILE in
+    all) compile_libraries ;;
+    unshared) for site in "$prefix"/lib/python[0-9]*/site-packages; do compile -l "$site"; done ;;
+    esac
 }
 
 # The wheels of editable packages point to these copies of their sources.
@@ -150,7 +213,7 @@ install_projects() {
     [ -e "$bundle/projects" ] || return 0
     cp -R "$bundle/projects" "$prefix/projects"
     chmod -R u+w "$prefix/projects"
-    compile "$prefix/projects"
+    [ -z "$COMPILE" ] || compile "$prefix/projects"
 }
 
 # These stand in for uv, pixi and the like.
@@ -167,7 +230,7 @@ step_update() {
     [ ${#editables[@]} = 0 ] || install_wheels "${editables[@]}"
     install_projects
     install_launchers
-    rm -rf "$HOME"
+    rm -rf "$HOME" stored
 }
 
 step_finish() {
@@ -195,10 +258,10 @@ step_finish() {
             done
         )
     } >activation
-    rm -rf "$HOME"
+    rm -rf "$HOME" stored
 }
 
-export -n STEP ARCHIVE COMPILE PACKAGES
+export -n STEP ARCHIVE COMPILE
 if [ -n "$STEP" ]; then
     "step_$STEP"
 else
