@@ -4,7 +4,7 @@
 unpacked wheel has the directories in `PLACES`. A wheel with an empty RECORD was made from an installed package, and
 already has its scripts.
 
-A directory's `__pycache__` is a symbolic link into the store. So whoever compiles a module does so for all environments.
+A directory's `__pycache__` is a symbolic link into the store, so a module is compiled once for all environments.
 """
 
 from __future__ import annotations
