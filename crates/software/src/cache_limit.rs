@@ -41,7 +41,7 @@ pub fn trim_cache(limit: u64) {
 }
 
 fn modified(path: &Path) -> Option<SystemTime> {
-    path.metadata().and_then(|found| found.modified()).ok()
+    Some(FileStamp::at(path).ok()?.modified)
 }
 
 fn entries_of(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
