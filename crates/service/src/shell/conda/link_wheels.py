@@ -24,9 +24,6 @@ import zlib
 from concurrent.futures import ThreadPoolExecutor
 from importlib.metadata import PathDistribution
 from pathlib import Path
-from typing import Union
-
-Files = dict[str, Union[zipfile.ZipInfo, bytes]]
 
 SITE = sysconfig.get_path("platlib")
 PLACES = {
@@ -66,7 +63,7 @@ class Wheel:
         self.is_stored = os.path.islink(link)
         self.root = os.readlink(link) if self.is_stored else f"{os.environ['HOME']}/unpacked/{os.path.basename(path)}"
         # Its files by their paths below the root, with those that an installer writes.
-        self.files: Files = {self.name_of(entry): entry for entry in entries}
+        self.files: dict[str, zipfile.ZipInfo | bytes] = {self.name_of(entry): entry for entry in entries}
         if self.stem == LOOSE:
             self.files = {
                 name: it for name, it in self.files.items() if not name.startswith(f"site/{LOOSE}.dist-info/")
@@ -85,8 +82,8 @@ class Wheel:
         places = {"purelib": "site", "platlib": "site", "headers": f"headers/{self.stem.partition('-')[0]}"}
         return f"{places.get(kind, kind)}/{rest}"
 
-    def scripts(self) -> Files:
-        scripts: Files = {}
+    def scripts(self) -> dict[str, bytes]:
+        scripts = {}
         for point in PathDistribution(zipfile.Path(self.archive, f"{self.stem}.dist-info/")).entry_points:
             if point.group in ("console_scripts", "gui_scripts") and "/" not in point.name and point.attr:
                 text = SCRIPT.format(module=point.module, top=point.attr.partition(".")[0], function=point.attr)
