@@ -182,7 +182,7 @@ fn on_a_mount_without_stable_ids_the_files_tell_a_copy_from_the_users_directory(
     let read = |checksum| json!({"before": {"stamp": [2, 0, 0]}, "read": true, "checksum": checksum});
     assert_eq!(needs("fit.py", read(content_checksum(&script, &version_at(&script)))), "");
     assert_eq!(needs("fit.py", read(Some(7))), "Input study/fit.py");
-    let now = mutirao_os::FileStamp::at(&user.home.join("study/out.txt")).unwrap().modified_nanoseconds();
+    let now = mutirao_os::FileStamp::at(user.home.join("study/out.txt")).unwrap().modified_nanoseconds();
     let written = |time: i64| json!({"written": true, "after": {"stamp": [1, time, 0]}});
     assert_eq!(needs("out.txt", written(now / 1_000_000_000 * 1_000_000_000)), "");
     assert_eq!(needs("out.txt", written(now + 2_000_000_000)), "Output study/out.txt");
