@@ -103,10 +103,16 @@ link_archives() {
     while read -r archive || [ -n "$archive" ]; do archives+=("$archive"); done <"$bundle/explicit.txt"
     mkdir -p "$MAMBA_ROOT_PREFIX/pkgs"
     cache_archives 0 &
-    cache_archives 1
-    wait $!
-    # The user's micromamba may be a later one that reads its cache differently. It then unpacks the archives itself.
-    create_from $channel/noarch || { rm -rf "$prefix" "$MAMBA_ROOT_PREFIX/pkgs" && create_from ./.mutirao-conda/pkgs; }
+    even=$!
+    cache_archives 1 &
+    odd=$!
+    is_cached=true
+    for part in $even $odd; do wait "$part" || is_cached=false; done
+    # The user's micromamba may be one that cannot fill or use such a cache. It then unpacks the archives itself.
+    if ! $is_cached || ! create_from $channel/noarch; then
+        rm -rf "$prefix" "$MAMBA_ROOT_PREFIX/pkgs"
+        create_from ./.mutirao-conda/pkgs
+    fi
     # It would reorder a real PATH, which then could not be told from what the activation adds.
     activation=$(PATH=/system-path "$micromamba" shell activate --shell bash --prefix "$prefix")
     # In bash 3.2, the quotes of a replacement would become part of the result.
