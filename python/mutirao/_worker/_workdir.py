@@ -34,9 +34,6 @@ Terms = tuple[Optional[_disks.Mark], bool, Optional[str]]
 # A process may cache what it has made without a file, so its looks count for its later calls. It ends after this many.
 _MAX_REMEMBERED = 1000
 
-# Of the files that it has read, only the first ones count. A process keeps its settings and tables, not all its data.
-_MAX_REMEMBERED_READS = 50
-
 _OF_THE_SYSTEM = re.compile(r"/(etc|proc|sys|dev(?!/shm/)|run(?!/media/)|usr|lib\w*|s?bin|System|Library)(/|$)|/tmp$")
 
 # The id of a directory that is certainly not the caller's.
@@ -295,10 +292,7 @@ class Place:
         earlier = self._remembered
         # The next call may get a newer copy of the project.
         earlier.inside.update({} if self._is_whole else own.inside)
-        for path, fields in own.outside.items():
-            is_read = "read" in fields and isinstance(fields.get("before"), dict)
-            if "after" not in fields and not (is_read and len(earlier.outside) >= _MAX_REMEMBERED_READS):
-                earlier.outside[path] = fields
+        earlier.outside.update((path, fields) for path, fields in own.outside.items() if "after" not in fields)
         above = {path for name in own.outside for path in (name, *map(str, PurePosixPath(name).parents))}
         earlier.directories.update((path, it) for path, it in own.directories.items() if path in above)
         earlier.marks.update((path, it) for path, it in own.marks.items() if path in earlier.outside)
