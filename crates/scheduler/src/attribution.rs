@@ -348,18 +348,21 @@ impl WorkloadStats {
         now: Time,
     ) -> Option<bool> {
         let (_, failed_on) = job.running()?;
-        let health = &self.health;
         let (fault, lacking) = match cause {
             Cause::Raised | Cause::Interrupted => return Some(false),
             Cause::SetupFailed => (FailureKind::Setup, None),
             // The worker lacks the job's working directory. If the job belongs to a batch and may be retried, treat
             // this as an ordinary failure: retries on other workers will show which of them have the directory.
-            Cause::NoDirectory if !health.is_unbatched && job.max_attempts() > 1 => return None,
+            Cause::NoDirectory if !self.health.is_unbatched && job.max_attempts() > 1 => return None,
             Cause::NoDirectory | Cause::NoDataset | Cause::NoEnvironment => {
                 (FailureKind::Dataset, Some(self.missing_datasets.record(&job.params(), failed_on, now)))
             }
             _ => return None,
         };
+        if let Some(lacking) = &lacking {
+            self.health.resume_all_but(lacking);
+        }
+        let health = &self.health;
         let is_candidate = |worker: &ServerId| match &lacking {
             Some(lacking) => !lacking.contains(worker),
             None => worker != failed_on && health.failure_on(&Site::of(worker)).is_none_or(|it| it.kind != fault),

@@ -494,6 +494,17 @@ impl WorkerHealth {
         had_any
     }
 
+    /// Ends the pauses of workers that lack the files of other jobs, except for the workers `lacking` those of this one.
+    /// The job would otherwise wait for a pause to end, and might then be given to the same worker again.
+    pub(crate) fn resume_all_but(&mut self, lacking: &[ServerId]) {
+        for (site, failure) in self.failures_mut() {
+            if failure.kind == FailureKind::Dataset && !lacking.contains(&site.worker) {
+                failure.paused_until = None;
+                failure.is_avoided = false;
+            }
+        }
+    }
+
     /// Ends the pauses that have expired. Returns whether another review is needed.
     pub(crate) fn expire_pauses(&mut self, now: Time) -> bool {
         let mut is_pending = false;
