@@ -1,5 +1,5 @@
 //! Measures the user's cache of packages, and keeps it within a size limit. It has the bundles, the environments that
-//! were installed only to be collected, and the wheels of the Python package's `_wheels.py`.
+//! were installed only to be collected, and the wheels of `installed` and of the Python package's `_wheels.py`.
 //!
 //! These share files through hard links, so a file counts for the most recently used entry that has it.
 

@@ -133,7 +133,7 @@ class Package:
             if inside != name or os.path.isabs(name):
                 is_script = path.parent.name in ("bin", "Scripts")
                 place = f"scripts/{path.name}" if is_script else f"data/{inside.lstrip('/')}"
-                files[f"{self.stem()}.data/{place}"] = path
+                files[f"{self.stem()}.data/{place}"] = _portable(path) if is_script else path
             else:
                 files[name.replace(self.info.name, f"{self.stem()}.dist-info")] = path
         return {**self.metadata(), **files}
@@ -164,12 +164,17 @@ def metadata_for(modules: list[Path]) -> dict[str, bytes]:
     return files
 
 
-def content_of(name: str, source: Path) -> tuple[bytes, bool]:
+def _portable(program: Path) -> Path | bytes:
+    """The content of a script without the path of its Python. Any other program stays as it is."""
+    with program.open("rb") as file:
+        text = b"#!" + file.read() if file.read(2) == b"#!" else b""
+    return _INTERPRETER.sub(b"#!python\n", text) if _INTERPRETER.match(text) else program
+
+
+def content_of(source: Path) -> tuple[bytes, bool]:
     """Stands for what `write_wheel` makes of a file."""
     digest = hashlib.sha256()
     with source.open("rb", buffering=0) as file:
-        if ".data/scripts/" in name:
-            digest.update(_INTERPRETER.sub(b"#!python\n", file.read()))
         while block := file.read(1 << 18):
             digest.update(block)
         return digest.digest(), bool(os.fstat(file.fileno()).st_mode & 0o100)
@@ -183,10 +188,8 @@ def write_wheel(path: Path, files: Mapping[str, Path | bytes]) -> None:
             with wheel.open(name, "w", force_zip64=is_large) as entry:
                 if isinstance(source, bytes):
                     entry.write(source)
-                elif ".data/scripts/" in name:
-                    entry.write(_INTERPRETER.sub(b"#!python\n", source.read_bytes()))
                 else:
                     with source.open("rb") as file:
                         shutil.copyfileobj(file, entry, 1 << 20)
-            is_program = isinstance(source, Path) and source.stat().st_mode & 0o100
+            is_program = source.stat().st_mode & 0o100 if isinstance(source, Path) else ".data/scripts/" in name
             wheel.getinfo(name).external_attr = (0o100755 if is_program else 0o100644) << 16

@@ -1,4 +1,4 @@
-"""Makes wheels of the files in an installed environment's site-packages, for `--software` and `software=`.
+"""Sorts the files in an installed environment's site-packages into wheels, for `--software` and `software=`.
 
 The program `mutirao` embeds this module and runs `main` with the environment's Python, so it imports only the standard
 library and embedded modules. It reads `request.json`, and prints its answer as JSON.
@@ -14,12 +14,10 @@ import json
 import os
 import re
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Union
 
 from .._errors import SetupError
-from . import _wheels
 from ._installed import BY_ADDRESS, OF_THE_INSTALLER, Package
 from ._platforms import HERE
 
@@ -59,7 +57,7 @@ class Snapshot:
         self.roots: list[dict[str, Any]] = []
 
     def add_site(self, site: Path, wanted: set[Path]) -> Files:
-        """Packs each package that has some of the `wanted` files. Returns those that belong to no package."""
+        """Adds each package that has some of the `wanted` files. Returns those that belong to no package."""
         start = os.path.join(site, "")
         loose = {path for path in wanted if str(path).startswith(start)}
         for package in map(Package, sorted(site.glob("*.dist-info"))):
@@ -152,8 +150,8 @@ def _content(file: Path | bytes) -> bytes:
     return file.read_bytes() if isinstance(file, Path) else file
 
 
-def _size_of(files: Files) -> int:
-    return sum(os.path.getsize(file) for file in files.values() if isinstance(file, Path))
+def _entry(file: Path | bytes) -> dict[str, object]:
+    return {"file": str(file)} if isinstance(file, Path) else {"bytes": list(file)}
 
 
 def _without_urls(files: Files) -> Files:
@@ -186,12 +184,8 @@ def _answer(request: dict[str, Any]) -> dict[str, Any]:
         files[f"{_LOOSE}.dist-info/WHEEL"] = b"Wheel-Version: 1.0\nRoot-Is-Purelib: true\n"
         files[f"{_LOOSE}.dist-info/RECORD"] = b""
         snapshot.add_wheel(f"{_LOOSE}-py3-none-any.whl", files)
-    # A large package that started last would keep one thread busy while the others are idle.
-    names = sorted(snapshot.wheels, key=lambda name: _size_of(snapshot.wheels[name]), reverse=True)
-    with ThreadPoolExecutor(min(os.cpu_count() or 1, 8)) as threads:
-        wheels = list(threads.map(lambda name: _wheels.packed(name, snapshot.wheels[name]), names))
     return {
-        "wheels": list(map(str, wheels)),
+        "wheels": {name: {path: _entry(it) for path, it in files.items()} for name, files in snapshot.wheels.items()},
         "programs": sorted(snapshot.programs),
         "roots": snapshot.roots,
         "withheld": sorted(snapshot.left_out),

@@ -1,7 +1,4 @@
-"""Keeps the wheels that are made from installed packages, and finds the pip that installs them on workers.
-
-The program `mutirao` embeds this module for `--software`, so it imports only the standard library and embedded modules.
-"""
+"""Keeps the wheels that `packages=` makes from installed packages, and finds the pip that installs them on workers."""
 
 from __future__ import annotations
 
@@ -37,9 +34,9 @@ def packed(name: str, files: Mapping[str, Path | bytes]) -> Path:
     """The wheel with this file name and content. It is written once, whichever environments have these files."""
     builds = cache() / ".packed" / name.partition("-")[0]
 
-    def key(describe: Callable[[str, Path], object]) -> object:
+    def key(describe: Callable[[Path], object]) -> object:
         entries = sorted(files.items())
-        return name, [(inside, describe(inside, file) if isinstance(file, Path) else file) for inside, file in entries]
+        return name, [(inside, describe(file) if isinstance(file, Path) else file) for inside, file in entries]
 
     def fill(place: Path) -> None:
         contents = key(_installed.content_of)
@@ -50,7 +47,7 @@ def packed(name: str, files: Mapping[str, Path | bytes]) -> Path:
             shutil.copy(wheel, place)
 
     # Reading the files is avoided while their metadata stays the same.
-    return cached(builds, _KEPT_BUILDS, key(lambda _, file: mark_of(file)), fill) / name
+    return cached(builds, _KEPT_BUILDS, key(mark_of), fill) / name
 
 
 def mark_of(path: Path) -> object:

@@ -3,6 +3,7 @@
 //! ```text
 //!   conda_packages  the archives of the packages that conda has installed
 //!   python          wheels of everything else in site-packages, and the interpreter if it is relocatable
+//!   wheels          packs those wheels, once for all environments
 //!   sources         the source files of editable packages
 //!   archives        writes reproducible archives
 //! ```
@@ -13,6 +14,7 @@ mod archives;
 mod conda_packages;
 mod python;
 pub(crate) mod sources;
+mod wheels;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -1,6 +1,7 @@
 //! Collects the Python side of an installed environment: wheels of its packages, and the interpreter of a venv.
 //!
-//! The wheels are made by the same modules that serve `packages=` in the Python package, which this program embeds.
+//! The files of the wheels are chosen by the same modules that serve `packages=` in the Python package, which this
+//! program embeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -16,16 +17,15 @@ use serde_json::json;
 
 use super::archives::write_tar;
 use super::sources::SourceRoot;
+use super::wheels::{WheelEntries, pack_all};
 use super::{InstalledEnvironment, names_in};
 use crate::SoftwareReporter;
-use crate::cache::link_all;
+use crate::cache::cache_directory;
 
-const COLLECTOR: [(&str, &str); 6] = [
+const COLLECTOR: [(&str, &str); 4] = [
     ("_errors.py", include_str!("../../../../python/mutirao/_errors.py")),
-    ("_files/_disks.py", include_str!("../../../../python/mutirao/_files/_disks.py")),
     ("_software/_installed.py", include_str!("../../../../python/mutirao/_software/_installed.py")),
     ("_software/_platforms.py", include_str!("../../../../python/mutirao/_software/_platforms.py")),
-    ("_software/_wheels.py", include_str!("../../../../python/mutirao/_software/_wheels.py")),
     ("_software/_snapshot.py", include_str!("../../../../python/mutirao/_software/_snapshot.py")),
 ];
 
@@ -108,7 +108,7 @@ impl BasePython {
 /// The answer of `_snapshot.py`.
 #[derive(Default, Deserialize)]
 pub(super) struct CollectedWheels {
-    wheels: Vec<PathBuf>,
+    wheels: BTreeMap<String, WheelEntries>,
     /// The names of the files that the wheels install in `bin`.
     pub(super) programs: BTreeSet<String>,
     pub(super) roots: Vec<SourceRoot>,
@@ -157,7 +157,7 @@ pub(super) fn collect_wheels(
         }
         false => "python3".into(),
     };
-    ["collector/_files", "collector/_software"].iter().try_for_each(|dir| fs::create_dir_all(scratch.join(dir)))?;
+    fs::create_dir_all(scratch.join("collector/_software"))?;
     COLLECTOR.iter().try_for_each(|(name, text)| fs::write(scratch.join("collector").join(name), text))?;
     let sites = environment.sites();
     let withheld = Vec::from_iter(sites.iter().flat_map(|site| withheld_in(site, files)));
@@ -168,11 +168,10 @@ pub(super) fn collect_wheels(
     let start = "import sys; sys.path.insert(0, '.'); from collector._software._snapshot import main; main()";
     let mut command = Command::new(python);
     let answer = reporter
-        .run("packing the Python packages", command.args(["-I", "-S", "-B", "-c", start]).current_dir(scratch))?;
+        .run("listing the Python packages", command.args(["-I", "-S", "-B", "-c", start]).current_dir(scratch))?;
     let collected: CollectedWheels = serde_json::from_str(&answer)?;
-    fs::create_dir(dir.join(WHEELS))?;
-    for wheel in &collected.wheels {
-        link_all(wheel, &dir.join(WHEELS).join(wheel.file_name().unwrap_or_default()))?;
-    }
+    let cache = cache_directory()?;
+    reporter
+        .during("packing the Python packages", &|| None, || pack_all(&collected.wheels, &dir.join(WHEELS), &cache))?;
     Ok(collected)
 }
