@@ -259,7 +259,8 @@ fn jobs_wait_for_a_worker_that_sees_their_dataset_and_fail_at_once_if_there_is_n
 fn a_job_does_not_wait_because_workers_have_lacked_the_directories_of_other_jobs() {
     let mut bench = PlacementBench::new(2, |_, _| CommandOutcome::NoDataset);
     for nth in 1..=20 {
-        let job = json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": {"line": "ls", "dir": format!("/home/{nth}")}});
+        let job =
+            json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": {"line": "ls", "dir": format!("/home/{nth}")}});
         bench.submitted += 1;
         bench.receive(CLIENT, &job);
         assert_eq!(bench.run(1), (0, nth));

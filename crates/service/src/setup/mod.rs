@@ -182,7 +182,7 @@ pub struct SetupAccess {
 #[derive(Debug)]
 pub struct SetupLease {
     pub(crate) setups: Arc<SetupCache>,
-    name: String,
+    pub(crate) name: String,
     key: SetupKey,
     /// A serial number that identifies this preparation of the directory on the worker.
     pub number: u64,
@@ -205,6 +205,12 @@ impl SetupCache {
 
     fn table(&self) -> MutexGuard<'_, SetupTable> {
         locked(&self.table)
+    }
+
+    /// Whether the directory with this name has had no job for so long, or has been evicted.
+    pub(crate) fn is_unused_for(&self, name: &str, time: Duration) -> bool {
+        let is_used = |entry: &SetupEntry| entry.users > 0 || entry.released.is_some_and(|at| at.elapsed() < time);
+        !self.table().dirs.iter().any(|entry| entry.name == name && is_used(entry))
     }
 
     fn lease(self: &Arc<Self>, entry: &mut SetupEntry, key: &SetupKey) -> SetupLease {
@@ -587,6 +593,16 @@ mod tests {
         fs::write(second.dir().join("made"), [1; 5000]).unwrap();
         assert!(second.is_modified(false) && !second.is_current());
         assert_eq!(second.describe_change(), r#" ("made")"#);
+    }
+
+    #[test]
+    fn a_directory_is_unused_from_the_end_of_its_last_job() {
+        let worker = SetupFixture::with_limit(u64::MAX);
+        let lease = worker.job("ana", "1").0;
+        let name = lease.name.clone();
+        assert!(!worker.1.is_unused_for(&name, Duration::ZERO));
+        drop(lease);
+        assert!(worker.1.is_unused_for(&name, Duration::ZERO) && !worker.1.is_unused_for(&name, Duration::MAX));
     }
 
     #[test]

@@ -29,6 +29,10 @@ const MAX_PREFIX_BYTES: usize = 255;
 /// How many bytes of a failed installation's output are shown.
 const SHOWN_BYTES: usize = 4096;
 
+/// How long the compiler continues after the last job of its environment. It is the job's own program, so it must not
+/// keep a lender's machine busy.
+const COMPILE_GRACE: Duration = Duration::from_secs(120);
+
 /// Only one environment is compiled at a time.
 static COMPILING: Mutex<()> = Mutex::new(());
 
@@ -61,20 +65,18 @@ impl CondaInstaller {
     ) {
         let outcome = self.complete(lease, bundle);
         let shared = outcome.iter().flatten().find(|lease| lease.has_packages());
-        let dir = shared.and_then(|lease| crate::real_dir(&lease.dir()).ok());
+        let place = shared.and_then(|lease| Some((lease.name.clone(), crate::real_dir(&lease.dir()).ok()?)));
         report(outcome);
-        if let (Some(dir), false) = (dir, self.saves_bytecode)
-            && let Err(error) = self.compile(&dir)
+        if let (Some((name, dir)), false) = (place, self.saves_bytecode)
+            && let Err(error) = self.compile(&name, &dir)
         {
             log::debug!("cannot compile the modules in {}: {error}", dir.display());
         }
     }
 
     /// Jobs and the worker use the environment meanwhile, so a sandboxed compiler may write only to the store.
-    fn compile(&mut self, dir: &Path) -> io::Result<()> {
+    fn compile(&mut self, name: &str, dir: &Path) -> io::Result<()> {
         let _compiling = locked(&COMPILING);
-        let token = Arc::new(InstallToken);
-        self.token = Arc::downgrade(&token);
         self.started_at = Instant::now();
         if let Some((dirs, store)) = self.prepared.sandbox_dirs.as_mut().zip(self.store.as_ref()) {
             dirs.renew(&store.dir)?;
@@ -82,7 +84,8 @@ impl CondaInstaller {
         }
         self.prepared.set_dir(dir);
         self.prepared.command.env("STEP", "compile");
-        self.execute(&mut OutputTail::new(SHOWN_BYTES)).map(drop)
+        let setups = Arc::clone(&self.setups);
+        self.execute(&mut OutputTail::new(SHOWN_BYTES), || setups.is_unused_for(name, COMPILE_GRACE)).map(drop)
     }
 
     /// Installs the environment, unless that was done before a restart. Returns `None` if the installation was
@@ -176,7 +179,9 @@ impl CondaInstaller {
             };
         }
         let mut printed = OutputTail::new(SHOWN_BYTES);
-        let end = self.execute(&mut printed).map_err(|error| install_failure(format!("cannot start bash: {error}")))?;
+        let token = self.token.clone();
+        let end = self.execute(&mut printed, || token.strong_count() == 0);
+        let end = end.map_err(|error| install_failure(format!("cannot start bash: {error}")))?;
         let exceeded =
             exceeded_guest_limit(&end, self.prepared.sandbox()).or_else(|| oom_reason(&end, self.prepared.sandbox()));
         self.is_disk_full |= self.setups.is_disk_full();
@@ -202,7 +207,7 @@ impl CondaInstaller {
         Err(install_failure(culprit.unwrap_or_default() + &why).with(json!({"STDOUT": "", "STDERR": printed.text()})))
     }
 
-    fn execute(&mut self, printed: &mut OutputTail) -> io::Result<TreeExit> {
+    fn execute(&mut self, printed: &mut OutputTail, is_unwanted: impl Fn() -> bool) -> io::Result<TreeExit> {
         let (stdout, stdout_writer) = tree::pipe()?;
         let (stderr, stderr_writer) = tree::pipe()?;
         let streams = [None, Some(stdout_writer.into()), Some(stderr_writer.into())];
@@ -213,7 +218,7 @@ impl CondaInstaller {
                 printed.push(bytes);
             }
             self.is_disk_full |= self.setups.is_disk_full();
-            if self.is_disk_full || self.token.strong_count() == 0 || self.started_at.elapsed() > self.time_limit {
+            if self.is_disk_full || is_unwanted() || self.started_at.elapsed() > self.time_limit {
                 tree.stop(Duration::ZERO);
             }
             Some(Instant::now() + POLL_INTERVAL)
