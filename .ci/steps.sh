@@ -25,7 +25,6 @@ step plain test "cargo test" cargo test
 step plain simulations "simulated clusters under faults" simulations
 step plain parallel "everyday command lines, with each and with GNU parallel" gnu_parallel
 step plain terminal "command lines in bash, and through each, submit, make and Python" terminal
-step plain compatibility "the data, routes and messages of earlier releases" compatibility
 step plain forwarding "workers that forward inputs, with firewalls and faults" forwarding
 step plain confined "small real programs, confined and not" confined_programs light
 step plain ignored "the extended suite of tests/it, and its tests that need small programs" ignored_tests
@@ -33,11 +32,14 @@ step plain slow "tests/slow: kills, histories and the commands of the manual" sl
 step plain histories "settings and leases in networks that are cut" root_tests sim
 step plain sweeps "hundreds of jobs across three labs" root_tests sim
 step plain root "the rest of tests/root" root_tests sim
-step plain conda-local "conda environments, from a tiny local channel" conda_tests
-step plain python-versions "a few tests of the Python package with the oldest and the newest Python and joblib" python_versions
-step plain snakemake "workflows with the Snakemake plugin, and without" snakemake_plugin
 step plain python "the Python package, from its wheel" python_without_guests
-step plain python-guests "its tests with guests, which the others would starve" python_with_guests
+
+# These run one test at a time. The longest come first, so that both halves end together.
+step paired snakemake "workflows with the Snakemake plugin, and without" snakemake_plugin
+step paired python-guests "the Python package's tests with guests, which the others would starve" python_with_guests
+step paired conda-local "conda environments, from a tiny local channel" conda_tests
+step paired compatibility "the data, routes and messages of earlier releases" compatibility
+step paired python-versions "a few tests of the Python package with the oldest and the newest Python and joblib" python_versions
 
 # These are the most sensitive to load. They mostly wait, so they use the unoptimised program.
 step quiet cuts "networks that are cut" root_tests test
