@@ -178,7 +178,7 @@ read_env_file() {
 }
 
 run_uv() {
-    local call_index
+    local call_index call_programs
     # shellcheck disable=SC2206 # The variable has several names.
     [ ${#call_env_files[@]} -gt 0 ] || call_env_files=($UV_ENV_FILE)
     for ((call_index = ${#call_env_files[@]} - 1; call_index >= 0; call_index--)); do
@@ -186,7 +186,13 @@ run_uv() {
     done
     [ "$call_mode" != --module ] || exec python -m "$@"
     [[ $1 != http?(s)://* ]] || fail "cannot be run in a job; download the script into the project"
-    if [[ $call_mode == --script || $1 == - || $1 == *.py?([cwz]) && -f $1 || -f $1/__main__.py ]]; then exec python "$@"; fi
+    if [[ $call_mode == --script || $1 == - || $1 == *.@(py?([cwz])|zip) && -f $1 ]]; then exec python "$@"; fi
+    if [ -f "$1/__main__.py" ]; then
+        # A package often has the name of the program that it installs.
+        call_programs=$(dirname -- "$(type -P python)")
+        [[ $1 == /* || ! -f $call_programs/${1%/} ]] || exec "$call_programs/${1%/}" "${@:2}"
+        exec python "$@"
+    fi
     exec -- "$@"
 }
 

@@ -83,6 +83,17 @@ fn uv_runs_only_what_the_sent_packages_satisfy() {
 }
 
 #[test]
+fn uv_prefers_an_installed_program_to_the_package_of_that_name() {
+    let files = [("pyproject.toml", ""), ("fit/__main__.py", ""), ("test/__main__.py", ""), ("app.zip", "")];
+    Job::new(&[&files[..], &[("bin/fit", "#!/bin/sh\necho program $1")]].concat(), "uv run").assert_prints(&[
+        ("uv run fit a", "program a"),
+        ("uv run test a", "python test a"),
+        ("uv run $PWD/fit a", "python ./fit a"),
+        ("uv run app.zip", "python app.zip"),
+    ]);
+}
+
+#[test]
 fn added_packages_and_a_scripts_own_serve_no_other_call() {
     let files = [("pyproject.toml", ""), ("old.py", SCRIPT), ("same.py", &SCRIPT.replace('\r', "")), ("a.py", "")];
     Job::new(&files, "uv run old.py")
