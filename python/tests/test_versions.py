@@ -4,12 +4,14 @@ import importlib.util
 import multiprocessing
 import pkgutil
 import subprocess
+import sys
 import time
 from pathlib import Path
 
 import joblib
 import mutirao
 import pytest
+from nodes import PATIENCE
 from test_packages import wheel
 
 pytestmark = pytest.mark.usefixtures("cluster")
@@ -55,3 +57,9 @@ def test_a_second_run_finds_its_results(tmp_path: Path, monkeypatch: pytest.Monk
             return joblib.Parallel()([joblib.delayed(lambda: time.time())()])
 
     assert run() == run()
+
+
+def test_the_classes_of_a_script_are_the_same_in_a_call() -> None:
+    script = Path(__file__).parent / "scripts" / "classes.py"
+    ended = subprocess.run([sys.executable, "-B", script], capture_output=True, text=True, timeout=PATIENCE)
+    assert ended.stdout == "done\n", ended.stderr

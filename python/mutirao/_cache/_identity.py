@@ -32,7 +32,7 @@ import cloudpickle
 
 from .._code import _edits, _kit, _sources
 from .._code._setup import Setup
-from .._pickling import _pickler
+from .._pickling import _pickler, _types
 from .._pickling._shared import Shared
 
 _OF_CODE = ("name", "code", "consts", "names", "varnames", "freevars", "cellvars", "exceptiontable")
@@ -229,6 +229,8 @@ class Digest(_pickler.Pickler):
             return "cached", vars(value)["__wrapped__"]
         if copy := _pickler.copy_of_wrapper(value):
             return "wrapper", copy[1:]
+        if copy := _types.copy_of(value):
+            return "typing", copy[1:3]
         if _is_unordered(value) and self._revises():
             state = None if type(value) is weakref.WeakSet else value.__reduce__()[2]
             return "set", type(value), set(value), state

@@ -32,6 +32,8 @@ from ._sources import Source
 
 note_once = functools.cache(note)
 
+_CONSTANT_LOADS = ("LOAD_CONST", "LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT")
+
 
 class Module(NamedTuple):
     path: str
@@ -144,7 +146,7 @@ def _has_constants(names: Mapping[str, Any], body: CodeType) -> bool:
     steps = [step for step in dis.get_instructions(body) if step.opname != "EXTENDED_ARG"]
     stores = collections.Counter(step.argval for step in steps if step.opname == "STORE_NAME")
     for load, store in zip(steps, steps[1:]):
-        is_constant = load.opname in ("LOAD_CONST", "LOAD_SMALL_INT") and not store.is_jump_target
+        is_constant = load.opname in _CONSTANT_LOADS and not store.is_jump_target
         if is_constant and store.opname == "STORE_NAME" and stores[store.argval] == 1:
             value = names.get(store.argval, load.argval)
             if type(value) is not type(load.argval) or value != load.argval:

@@ -22,6 +22,8 @@ from typing import Any
 
 import cloudpickle
 
+from . import _types
+
 _CLOUDPICKLE: Any = cloudpickle.cloudpickle
 _KNOWN: Any = getattr(_CLOUDPICKLE, "_DYNAMIC_CLASS_TRACKER_BY_ID", {})
 
@@ -111,22 +113,22 @@ def _find_or_make(make: Callable[..., Any], name_at: int, id_at: int, *args: Any
     return kind
 
 
-def _set_state(kind: type, state: Any) -> None:
+def _set_state(set_state: Callable[[type, Any], object], kind: type, state: Any) -> None:
     counterparts = _counterparts.get()
     if counterparts and kind in counterparts._by_name:
         counterparts._guessed.append((kind, state))
     elif kind in _received:
-        _CLOUDPICKLE._class_setstate(kind, state)
+        set_state(kind, state)
 
 
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
-        if module != _CLOUDPICKLE.__name__ or not _IS_SUPPORTED:
+        if module not in (_CLOUDPICKLE.__name__, _types.__name__) or not _IS_SUPPORTED:
             return found
         if name in _MAKERS:
             return functools.partial(_find_or_make, found, *_MAKERS[name])
-        return _set_state if name == "_class_setstate" else found
+        return functools.partial(_set_state, found) if name in ("_class_setstate", "set_enum_state") else found
 
 
 class _View(io.RawIOBase):

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 import cloudpickle
 
 from .._code import _sources
+from . import _types
 
 _T = TypeVar("_T")
 
@@ -98,12 +99,17 @@ class _Plain(cloudpickle.Pickler):  # type: ignore[misc]
         if type(value) is CACHED and not is_importable(value):
             state = {name: member for name, member in vars(value).items() if name in functools.WRAPPER_ASSIGNMENTS}
             return _with_cache, (value.__wrapped__, value.cache_parameters(), self.cache_key(value)), state
-        reduced = by_name(value) or copy_of_wrapper(value) or super().reducer_override(value)
-        is_copied_class = isinstance(value, type) and reduced is not NotImplemented and len(reduced) > 2
-        if is_copied_class and "__slots__" in vars(value) and reduced[1][0] is type(value):
-            # cloudpickle would give the instances a `__dict__`, which the original class cannot take back.
-            reduced[1][3]["__slots__"] = value.__slots__
-        return reduced
+        if reduced := by_name(value) or copy_of_wrapper(value) or _types.copy_of(value):
+            return reduced
+        is_function = type(value) is FunctionType
+        if is_function and sys.version_info >= (3, 14) and not is_importable(value):
+            value = _types.with_readable_annotations(value)
+        reduced = super().reducer_override(value)
+        if reduced is NotImplemented or len(reduced) <= 2:
+            return reduced
+        if is_function and sys.version_info >= (3, 15):
+            _types.resolve_lazy_imports(reduced)
+        return _types.complete_class(value, reduced) if isinstance(value, type) else reduced
 
     def cache_key(self, function: object) -> bytes:
         return b""
