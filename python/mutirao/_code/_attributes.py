@@ -154,7 +154,9 @@ def accept(module: str) -> None:
 def scan(importer: str = "", needed: Collection[str] = ()) -> None:
     """Updates `changes`. The modules below the `needed` ones are compared completely."""
     settings = _settings.changed()
-    changes.update({key: Change(_sources.loads) for key in settings if settings[key] != _last_settings.get(key)})
+    for key, value in settings.items():
+        if key not in _last_settings or _settings.differ(value, _last_settings[key]):
+            changes[key] = Change(_sources.loads)
     _last_settings.clear()
     _last_settings.update(settings)
     running = {name for name, _ in _running()}
@@ -213,13 +215,7 @@ def _unlike_source(module: str, values: dict[str, object]) -> Iterator[str]:
                 continue
             if name in literals:
                 is_plain = name in assigned or not _fingerprints[module][name].opaque
-                if is_plain and (type(value) is not type(literals[name]) or _differs(value, literals[name])):
+                if is_plain and (type(value) is not type(literals[name]) or _settings.differ(value, literals[name])):
                     yield name
             elif name in declared and not _fingerprints[module][name].opaque or name.rpartition(".")[2] in assigned:
                 yield name
-
-
-def _differs(value: object, literal: object) -> bool:
-    with contextlib.suppress(Exception):
-        return bool(value != literal)
-    return True

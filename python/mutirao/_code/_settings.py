@@ -1,46 +1,20 @@
-"""The settings of Python and of libraries that change results. Workers get those that differ from the defaults."""
+"""Reads and applies the filters of `warnings`, and those settings in `_setting_table` that differ from the defaults."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import pickle
 import re
 import sys
 import warnings
 from collections.abc import Iterator
-from typing import Any
+from types import ModuleType
+from typing import Any, NamedTuple
 
+from .._errors import SetupError
 from . import _sources
-
-_PRINT_OPTIONS = {"precision": 8, "suppress": False, "threshold": 1000, "linewidth": 75, "legacy": False}
-
-# For each module and each expression in it that can be assigned or has an entry in `_SETTERS`: the default.
-_DEFAULTS: dict[str, dict[str, object]] = {
-    "sys": {"getrecursionlimit()": 1000, "get_int_max_str_digits()": 4300},
-    "decimal": {
-        **{"getcontext().prec": 28, "getcontext().rounding": "ROUND_HALF_EVEN", "getcontext().clamp": 0},
-        **{"getcontext().Emin": -999999, "getcontext().Emax": 999999, "getcontext().capitals": 1},
-        **{f"getcontext().traps[{name}]": True for name in ("InvalidOperation", "DivisionByZero", "Overflow")},
-        **{f"getcontext().traps[{name}]": False for name in ("Inexact", "Rounded", "Underflow", "FloatOperation")},
-        **{f"getcontext().traps[{name}]": False for name in ("Clamped", "Subnormal")},
-    },
-    "numpy": {
-        "geterr()": {"divide": "warn", "over": "warn", "under": "ignore", "invalid": "warn"},
-        "geterrcall()": None,
-        **{f"get_printoptions()[{name!r}]": default for name, default in _PRINT_OPTIONS.items()},
-    },
-    "scipy.special": {"{name: how for name, how in geterr().items() if how != 'ignore' and name != 'memory'}": {}},
-    "mpmath": {"mp.prec": 53, "mp.pretty": False, "mp.trap_complex": False, "iv.prec": 53},
-}
-
-_SETTERS = {
-    "getrecursionlimit()": "setrecursionlimit(value)",
-    "get_int_max_str_digits()": "set_int_max_str_digits(value)",
-    "geterr()": "seterr(**value)",
-    "geterrcall()": "seterrcall(value)",
-    **{f"get_printoptions()[{name!r}]": f"set_printoptions({name}=value)" for name in _PRINT_OPTIONS},
-    **dict.fromkeys(_DEFAULTS["scipy.special"], "seterr(**value)"),
-}
+from ._setting_table import HELPERS, TABLE
 
 # A filter of `warnings`, with the module and the name of its category.
 Filter = tuple[str, Any, str, str, Any, int]
@@ -51,23 +25,50 @@ _OF_OPTIONS = warnings.filters[: len(sys.warnoptions)]
 _compiled = functools.cache(functools.partial(compile, filename="<setting>", mode="eval"))
 
 
+def differ(value: object, other: object) -> bool:
+    with contextlib.suppress(Exception):
+        return bool(value != other)
+    return True
+
+
+def _names_in(module: str) -> dict[str, Any]:
+    return {**HELPERS, **_sources.globals_of(module)}
+
+
 def changed() -> dict[tuple[str, str], object]:
     """The values by module and expression, for this thread."""
     found = {}
-    for module in _DEFAULTS.keys() & sys.modules.keys():
-        for expression, default in _DEFAULTS[module].items():
+    for module in TABLE.keys() & sys.modules.keys():
+        names = _names_in(module)
+        for expression, setting in TABLE[module].items():
             # The module may be of another version, or not completely imported.
             with contextlib.suppress(Exception):
-                value = eval(_compiled(expression), {}, _sources.globals_of(module))
+                value = eval(_compiled(expression), names)
                 # IPython's completer raises the limit for itself.
                 is_of_jedi = "jedi" in sys.modules and (expression, value) == ("getrecursionlimit()", 3000)
-                if value != default and not is_of_jedi:
+                if differ(value, setting.default) and not is_of_jedi:
                     found[module, expression] = value
     return found
 
 
-def assign(expression: str, value: object, module: object) -> None:
-    exec(_SETTERS.get(expression, f"{expression} = value"), {"value": value}, dict(vars(module)))
+class Unsendable(NamedTuple):
+    """Stands for a value that cannot be pickled."""
+
+    why: str
+
+
+def assign(expression: str, pickled: bytes, module: ModuleType) -> None:
+    """Raises `SetupError` if this process cannot have the setting, so that the import of its module fails."""
+    try:
+        with without_errors():
+            value = pickle.loads(pickled)
+            if isinstance(value, Unsendable):
+                raise pickle.PicklingError(value.why)
+            setter = TABLE[module.__name__][expression].setter or f"{expression} = value"
+            exec(setter, {**_names_in(module.__name__), "value": value})
+    except Exception as error:
+        problem = f"a worker cannot get this program's setting of {module.__name__}: {error!r}"
+        raise SetupError(f"{problem}. Change it in an initializer= instead of the script") from error
 
 
 def filters() -> list[Filter]:

@@ -88,10 +88,20 @@ class Setup:
         self._kit.setup = encoded
 
     def _steps_for_settings(self) -> list[Step]:
-        values = sorted(_settings.changed().items())
+        values = []
+        steps = []
+        for key, value in sorted(_settings.changed().items()):
+            try:
+                pickled = self._dump(value)
+            except Exception as error:
+                # Only the calls that import the module need it.
+                value = _settings.Unsendable(str(error))
+                pickled = pickle.dumps(value)
+            values.append((key, value))
+            steps.append(Step(_attributes.changes[key].loads, "setting", *key, pickled))
         if (deciding := _settings.deciding(self._filters)) or values:
             self.digests[""] = self._digest((values, deciding))
-        return [Step(_attributes.changes[key].loads, "setting", *key, self._dump(value)) for key, value in values]
+        return steps
 
     def _steps_for(self, top: str, unsent: list[str]) -> list[Step]:
         steps = []
@@ -106,7 +116,7 @@ class Setup:
                 continue
             values = _attributes.values_in(module)
             names = _sources.globals_of(module)
-            if isinstance(values.get(name), Executor):
+            if isinstance(values.get(name), Executor) or type(values.get(name)).__module__ == "mutirao._pool":
                 # It is how the program runs its calls, not what they use.
                 continue
             try:
@@ -127,14 +137,18 @@ applied = b""
 
 
 def apply(encoded: bytes) -> None:
-    """On a worker. If a module cannot be imported, a call that needs it gets that error from its own import."""
+    """On a worker. If a module cannot be imported, a call that needs it gets that error from its own import.
+
+    Raises `SetupError` for a setting that all calls need, and that cannot be made.
+    """
     global applied, loading
-    applied = encoded
     filters, steps = pickle.loads(encoded)
     for step in steps:
         if step.action == "setting":
-            assign = functools.partial(_settings.assign, step.name, pickle.loads(step.pickled))
-            _import_hooks.after_import(step.module, assign)
+            if step.module == "locale":
+                # It also applies to code that does not import it, such as `time.strftime`.
+                importlib.import_module(step.module)
+            _import_hooks.after_import(step.module, functools.partial(_settings.assign, step.name, step.pickled))
             continue
         with contextlib.suppress(Exception):
             module = importlib.import_module(step.module)
@@ -143,6 +157,7 @@ def apply(encoded: bytes) -> None:
                     _change(module, step)
             except Exception as error:
                 note(f"a worker cannot repeat this program's change of {step.module}.{step.name}: {error!r}")
+    applied = encoded
     _settings.set_filters(filters)
     if _settings.deciding(filters):
         loading = _settings.without_errors
