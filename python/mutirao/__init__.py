@@ -22,6 +22,7 @@ from ._service import Error, Request, call, method, request, serve
 if TYPE_CHECKING:
     from ._client import Client
     from ._executor import Executor
+    from ._pool import Pool
 
 __all__ = [
     "Client",
@@ -30,6 +31,7 @@ __all__ = [
     "Executor",
     "JobError",
     "NoWorkerError",
+    "Pool",
     "RemoteError",
     "Request",
     "SetupError",
@@ -55,7 +57,7 @@ _import_hooks.after_import("joblib", _joblib_hook.register)
 
 
 def __getattr__(name: str) -> Any:
-    # Services and the processes on workers need neither class, and should start quickly.
-    if name in ("Client", "Executor"):
+    # Services and the processes on workers need none of these classes, and should start quickly.
+    if name in ("Client", "Executor", "Pool"):
         return getattr(importlib.import_module(f"._{name.lower()}", __name__), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

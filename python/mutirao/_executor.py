@@ -653,13 +653,8 @@ class Executor(concurrent.futures.Executor):
             chunksize = 1
         until = None if timeout is None else time.monotonic() + timeout
         items = zip(*iterables)
-        chunks = iter(lambda: list(itertools.islice(items, chunksize)), [])
-        unsent = (
-            self._submit(fn, chunk[0], {}, (fn, *chunk[0]))
-            if chunksize == 1
-            else self._submit(_call_each, (fn, chunk), {}, (fn, *itertools.chain(*chunk)))
-            for chunk in chunks
-        )
+        each = (self._submit(fn, args, {}, (fn, *args)) for args in items)
+        unsent = each if chunksize == 1 else self._submit_chunks(fn, items, chunksize)
         calls: dict[int, Call] = {}
         try:
             calls.update(enumerate(itertools.islice(unsent, buffersize)))
@@ -668,6 +663,17 @@ class Executor(concurrent.futures.Executor):
             raise
         results = _in_order(self._calls, calls, unsent if buffersize else iter(()), until)
         return results if chunksize == 1 else _flattened(results)
+
+    def _submit_chunks(self, fn: Callable[..., object], items: Iterator[tuple[Any, ...]], size: int) -> Iterator[Call]:
+        """Submits a call for each step of the iteration. Its result is a list."""
+        while chunk := list(itertools.islice(items, size)):
+            yield self._submit(_call_each, (fn, chunk), {}, (fn, *itertools.chain(*chunk)))
+
+    def _take_settings(self) -> None:
+        """Reads the settings now, as the first `submit` would."""
+        if not self._children:
+            with self._lock:
+                self._setup.follow()
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Takes no more calls. `cancel_futures` cancels those that have not started.
