@@ -136,6 +136,10 @@ def test_commands_send_a_neighbour_only_what_is_named(labs: Labs, program: str) 
 @pytest.mark.parametrize("files", ["input='data'", "dataset='data'", "project=True"])
 def test_calls_avoid_a_neighbour_once_their_files_have_a_private_one(labs: Labs, files: str) -> None:
     write({"data/plain.txt": labs.text("plain.txt")})
+    if files == "project=True":
+        # Otherwise both labs would install the large environment of the tests.
+        run(sys.executable, "-m", "venv", "--without-pip", ".venv")
+        files += ", software='.venv'"
     code = f"""
 import mutirao, os, time
 pool = mutirao.Executor({files})
