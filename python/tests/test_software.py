@@ -16,6 +16,7 @@ from pathlib import Path
 
 import mutirao
 import pytest
+from nodes import until
 
 pytestmark = pytest.mark.skipif(not shutil.which("uv") or sys.platform != "linux", reason="needs uv and Linux")
 
@@ -312,6 +313,15 @@ def test_environments_share_their_packages_but_not_a_jobs_changes(program):
     assert run("a", "main.py") == run("b", "main.py")
     run("a", "edit.py")
     assert [run("b", "look.py"), run("a", "look.py")] == ["False\n"] * 2
+
+
+def test_a_worker_compiles_the_rest_of_the_packages_that_a_job_imports(program, monkeypatch):
+    monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
+    sh("uv venv a && uv pip install -p a idna==3.10 pyparsing==3.2.3")
+    write({"main.py": "import idna\nprint(idna.__path__[0])"})
+    package = Path(sh(f"{program} submit --wait --local --software a --input main.py -- python main.py").strip())
+    until("a module that was not imported has bytecode", lambda: any(package.glob("__pycache__/codec.*.pyc")))
+    assert os.listdir(package.with_name("pyparsing") / "__pycache__") == []
 
 
 @pytest.mark.large_software

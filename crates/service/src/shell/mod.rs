@@ -60,6 +60,8 @@ use super::{Context, Failure, STOP_GRACE, Service, parse_params};
 pub const CONDA_INSTALLER: &str = concat!(
     "IFS= read -r -d '' link_wheels <<'END'\n",
     include_str!("conda/link_wheels.py"),
+    "END\nIFS= read -r -d '' compile_ahead <<'END'\n",
+    include_str!("conda/compile_ahead.py"),
     "END\n",
     include_str!("conda/install.sh")
 );

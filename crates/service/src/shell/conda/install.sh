@@ -1,7 +1,7 @@
 # Installs the bundle in this directory into ./env, and writes ./activation: the bundle's variables as JSON, and then
 # NAME=VALUE for each variable that the activation sets. A null byte ends each of them.
 # A worker runs the steps at the end one by one, and names each in STEP. Without that variable, all of them run.
-# The variable link_wheels has the text of link_wheels.py.
+# The variables link_wheels and compile_ahead have the texts of the Python scripts with these names.
 #
 # If ./stored has a link with the name of an archive, it leads to that package's place in the worker's store. The package
 # is unpacked there unless that has been done, and the environment gets hard links to its files.
@@ -185,10 +185,15 @@ compile_libraries() {
     for library in "$top"/python/lib/python[0-9]* "$prefix"/lib/python[0-9]*; do [ -L "$library" ] || compile "$library"; done
 }
 
-# Makes the bytecode in the store while the first jobs run.
+# Makes bytecode in the store while the first jobs run: all of it if they cannot, and otherwise some before they do.
 step_compile() {
     renice -n 19 -p $$ >/dev/null 2>&1 || true
-    compile_libraries
+    if [ -n "$COMPILE" ]; then
+        compile_libraries
+    elif [ -e "$prefix/bin/python" ]; then
+        # shellcheck disable=SC2154
+        "$prefix/bin/python" -I -W ignore -c "$compile_ahead"
+    fi
 }
 
 install_with_pip() {

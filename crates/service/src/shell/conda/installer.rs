@@ -33,7 +33,7 @@ const SHOWN_BYTES: usize = 4096;
 /// keep a lender's machine busy.
 const COMPILE_GRACE: Duration = Duration::from_secs(120);
 
-/// Only one environment is compiled at a time.
+/// Only one environment is compiled whole at a time.
 static COMPILING: Mutex<()> = Mutex::new(());
 
 pub(super) struct CondaInstaller {
@@ -67,7 +67,7 @@ impl CondaInstaller {
         let shared = outcome.iter().flatten().find(|lease| lease.has_packages());
         let place = shared.and_then(|lease| Some((lease.name.clone(), crate::real_dir(&lease.dir()).ok()?)));
         report(outcome);
-        if let (Some((name, dir)), false) = (place, self.saves_bytecode)
+        if let Some((name, dir)) = place
             && let Err(error) = self.compile(&name, &dir)
         {
             log::debug!("cannot compile the modules in {}: {error}", dir.display());
@@ -76,14 +76,14 @@ impl CondaInstaller {
 
     /// Jobs and the worker use the environment meanwhile, so a sandboxed compiler may write only to the store.
     fn compile(&mut self, name: &str, dir: &Path) -> io::Result<()> {
-        let _compiling = locked(&COMPILING);
+        let _compiling = (!self.saves_bytecode).then(|| locked(&COMPILING));
         self.started_at = Instant::now();
         if let Some((dirs, store)) = self.prepared.sandbox_dirs.as_mut().zip(self.store.as_ref()) {
             dirs.renew(&store.dir)?;
             dirs.spec.allow_read(dir);
         }
         self.prepared.set_dir(dir);
-        self.prepared.command.env("STEP", "compile");
+        self.prepared.command.env("STEP", "compile").env("COMPILE", if self.saves_bytecode { "" } else { "unshared" });
         let setups = Arc::clone(&self.setups);
         self.execute(&mut OutputTail::new(SHOWN_BYTES), || setups.is_unused_for(name, COMPILE_GRACE)).map(drop)
     }
