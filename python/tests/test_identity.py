@@ -94,7 +94,7 @@ def make(limit=1, step=1, default="a.B:111111111111"):
         def scale(cls, rate): return rate * step
     return Config
 changed = make()(rate=0.5)
-if os.environ["PYTHONHASHSEED"] == "1":
+if sys.argv[1] == "first":
     changed.rate = 0.5
 values = [
     make()(), make()(rate=0.1), changed, make(limit=2), make(step=2), make(default="a.B:222222222222"), make(),
@@ -142,14 +142,14 @@ def test_a_digest_depends_on_the_value_and_not_on_the_process(library):
     if not importlib.util.find_spec(library):
         pytest.skip(f"{library} is not installed")
     script = f"""
-import json, os, random
+import json, os, random, sys
 from mutirao._cache._identity import digest_of
 shift = [bytes(size) for size in range(random.randrange(2000))]
 {VALUES[library]}
 print(json.dumps(list(map(digest_of, values))))
 """
-    digests = run(script)
-    assert run(script, seed=2) == digests
+    digests = run(script, "first")
+    assert run(script, "second", seed=2) == digests
     assert [digests.index(digest) for digest in digests] == list(range(len(digests)))
 
 
