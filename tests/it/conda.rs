@@ -192,6 +192,6 @@ fn jobs_that_wait_for_an_installation_give_their_slots_to_others() {
     let gate = gate_of(&ana);
     assert_eq!(ana.ok("node each -k echo ::: a b c d e"), "a\nb\nc\nd\ne");
     fs::write(gate, "").unwrap();
-    assert_eq!(ana.ok("node batch results --wait first"), "1\n2\n3\n4");
+    assert_eq!(ana.ok("node batch results -k --wait first"), "1\n2\n3\n4");
     assert_eq!(installations(&ana), "1");
 }
