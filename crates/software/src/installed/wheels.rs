@@ -23,7 +23,7 @@ use zip::{CompressionMethod, ZipWriter};
 
 use crate::cache::{link_all, trim};
 
-/// How many keys the cache keeps for each package.
+/// How many entries the cache keeps for each package. A wheel has one for each of its keys.
 const MAX_KEYS: usize = 16;
 
 const MAX_THREADS: usize = 8;
@@ -46,7 +46,7 @@ pub(super) enum WheelEntry {
 /// The entries of a wheel, by their names in it.
 pub(super) type WheelEntries = BTreeMap<String, WheelEntry>;
 
-/// A wheel whose files have been stamped.
+/// A wheel to pack, with the metadata that its files had when packing began.
 struct Wheel<'a> {
     name: &'a str,
     entries: &'a WheelEntries,
@@ -77,7 +77,7 @@ impl<'a> Wheel<'a> {
         let mut stamps = BTreeMap::new();
         for entry in entries.values() {
             if let WheelEntry::File(path) = entry {
-                // uv links the same files into each environment.
+                // The ctime is ignored, because it changes whenever uv links a file into another environment.
                 stamps.insert(&**path, FileStamp::current(path).map_err(with_path(path))?.ignoring_links());
             }
         }
@@ -95,7 +95,7 @@ impl<'a> Wheel<'a> {
             })?;
             link_all(&self.cached(builds, &by_content, |new| self.write(new))?, link)
         })?;
-        // Another command may be trimming too.
+        // Errors are ignored, because another command may be deleting the same entries.
         let _: io::Result<()> = trim(builds, MAX_KEYS);
         Ok(wheel)
     }
@@ -126,7 +126,7 @@ impl<'a> Wheel<'a> {
             fs::create_dir_all(builds)?;
             let staging = TempDir::new_in(builds)?;
             create(&staging.path().join(self.name))?;
-            // The key would stand for other files than the wheel has.
+            // After an edit, the wheel would be stored under the key of the earlier files.
             if Wheel::stamped(self.name, self.entries)?.stamps != self.stamps {
                 return Err(io::Error::other(format!("the files of {} changed meanwhile; try again", self.name)));
             }

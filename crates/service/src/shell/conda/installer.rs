@@ -33,7 +33,7 @@ const SHOWN_BYTES: usize = 4096;
 /// keep a lender's machine busy.
 const COMPILE_GRACE: Duration = Duration::from_secs(120);
 
-/// Only one environment is compiled whole at a time.
+/// Compiling all of an environment takes long, so the worker does that for only one at a time.
 static COMPILING: Mutex<()> = Mutex::new(());
 
 pub(super) struct CondaInstaller {
